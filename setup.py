@@ -54,7 +54,7 @@ from setup_support.static_binding import bind_statically, find_static_bindings
 from workers.system.version import RELEASE_VERSION, version_of_git_checkout
 
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
-# more CPU time. Modules that process each byte of a message get the full -O2.
+# more CPU time. Modules that process each byte of a message or record get the full -O2.
 LIGHT_OPT_FLAGS = [
     "-O1",
     "-falign-functions",
@@ -71,7 +71,10 @@ LIGHT_OPT_FLAGS = [
     "-fthread-jumps",
 ]
 FULL_OPT_FLAGS = ["-O2"]
-FULL_OPT_MODULES = {"bytes_builder", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
+FULL_OPT_MODULES = {
+    *("bytes_builder", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"),
+    *("chains", "fields", "record", "slabs", "view"),
+}
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 C_REWRITER = Path("setup_support/static_binding.py")

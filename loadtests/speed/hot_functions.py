@@ -32,7 +32,7 @@ _PROFILED_OPERATIONS = (
 # Modules of which the profiled operations run only a part of what a real worker runs.
 _MODULES_WITH_ALL_FUNCTIONS_HOT = (
     *("workers.udp.event_loop", "workers.udp.datagrams", "workers.udp.media", "proxy.sip.address"),
-    *("proxy.registrar.nat_pings", "proxy.dialog.routine_pings", "proxy.features.uac.fast_pings"),
+    *("proxy.registrar.nat_pings", "proxy.dialog.view"),
 )
 _CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
 

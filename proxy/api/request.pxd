@@ -1,17 +1,13 @@
 cimport cython
 from proxy.core.hooks cimport Feature
-from proxy.constants cimport reason_phrase
-from proxy.registrar.lookup cimport Target, target_for
 from proxy.registrar.save cimport RegisterResult
 from proxy.core.user cimport User
 from proxy.features.auth.fast_digest cimport authenticate_fast
 from proxy.api.slots cimport known
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
-from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.async_operations cimport AsyncOperation
-from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, proxy_authorization_realm
-from proxy.core.forwarding cimport ForwardingState
+from proxy.core.privacy cimport is_anonymous_uri
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials

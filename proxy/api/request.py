@@ -282,7 +282,7 @@ class Request(ProxyRequest, Server):
         # after a redirect, the first routing has already decided this
         if self.forwarded_by is not None and self.aors_tried_in_redirects is not None:
             dialog = self._dialog()
-            return dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY > 0
+            return dialog is not None and dialog.flags & FLAG_USES_MEDIA_RELAY > 0
         return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
 
     def join_profile(self, name: StrOrBytes, value: StrOrBytes = "", limit: int | None = None) -> bool:

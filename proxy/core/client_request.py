@@ -55,7 +55,8 @@ class UacRequest(TransactionUser):
     ) -> None:
         self.worker = worker
         self.method = method
-        self.via_branch_seed = via_branch_seed
+        # not random, so that a request which is resent after a crash has the same branch
+        self.via_branch = worker.branch_and_route_signer.via_branch_for_own_request(via_branch_seed)
         self.request_builder = request_builder
         self.final_status_callback = final_status_callback
         self.preferred_listener = -1
@@ -71,13 +72,6 @@ class UacRequest(TransactionUser):
         # if set, it is called instead of reporting 503 when no address accepts the request
         self.on_undeliverable: Callable[[], None] | None = None
         self._tries_all_addresses = False
-
-    @property
-    def via_branch(self) -> bytes:
-        """The branch parameter of the request's Via header. It is computed from `via_branch_seed`
-        and is not random, so a request that is resent after a crash has the same branch.
-        """
-        return self.worker.branch_and_route_signer.via_branch_for_own_request(self.via_branch_seed)
 
     @property
     def is_in_flight(self) -> bool:
@@ -115,8 +109,8 @@ class UacRequest(TransactionUser):
 
     def send_on_leg(self, route: LegRoute) -> None:
         """Send an in-dialog request to the first address of its leg that has no transport error."""
-        self.advertised_name, self._tries_all_addresses = route.peer.our_name, True
-        self.preferred_listener = self.worker.server_identity.listener_by_socket.get(route.leg.socket, -1)
+        self.advertised_name, self._tries_all_addresses = route.our_name, True
+        self.preferred_listener = self.worker.server_identity.listener_by_socket.get(route.socket, -1)
         route.resolve(self._on_dns_resolved)
 
     def _on_dns_resolved(self, dns_result: NextHopResult) -> None:

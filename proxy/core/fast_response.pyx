@@ -220,7 +220,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         return False
     if message is not None:
         complete_message(message, status, fork.forwarding.message, client.key)
-        if status >= 200 and branch.is_gateway and fork.dialog_observer.may_be_late_answer(fork, message):
+        if status >= 200 and branch.is_gateway and fork.dialog_observer.forks.may_be_late_answer(fork, message):
             return False
 
     stats = worker.counters

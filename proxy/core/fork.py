@@ -308,7 +308,7 @@ class Fork(ResponseContext):
         branch.via_branch, branch.destination = via_branch, address
         branch.listener, branch.sent_at_ms = listener, worker.wall_ms
         if self.dialog_observer is not None:  # the request is queued, but not sent yet
-            self.dialog_observer.on_branches_changed(self)
+            self.dialog_observer.forks.on_branches_changed(self)
         worker.counters.add(REQUESTS_FORWARDED, 1)
         worker.counters.add(CLIENT_TRANSACTIONS_CREATED, 1)
         self.start_branch_timers(branch, now)
@@ -378,7 +378,7 @@ class Fork(ResponseContext):
             if status == 503 and self._try_next_address(branch, now):
                 return
             observer = self.dialog_observer
-            if status == 487 and observer is not None and observer.on_487_response(self, branch):
+            if status == 487 and observer is not None and observer.failover.on_487_response(self, branch):
                 self._report_branch_ended(branch, message)
                 self.close_branch(branch, 408, None, now)
             else:
@@ -387,9 +387,9 @@ class Fork(ResponseContext):
     def intercept_late_answer(self, branch: Branch, message: Message, now: float) -> bool:
         """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
         observer = self.dialog_observer
-        if observer is None or not observer.may_be_late_answer(self, message):
+        if observer is None or not observer.forks.may_be_late_answer(self, message):
             return False
-        is_hung_up = observer.hang_up_late_answer(self, branch, message)
+        is_hung_up = observer.forks.hang_up_late_answer(self, branch, message)
         if is_hung_up and branch.state != FINAL_RESPONSE_RECEIVED:
             self.close_branch(branch, 487, None, now)
         return is_hung_up
@@ -415,7 +415,7 @@ class Fork(ResponseContext):
             if self.is_invite and not self.final_status and not branch.is_timed_out:
                 self._forward_response(status, message, branch, now)
                 if self.dialog_observer is not None:
-                    self.dialog_observer.on_response(self, status, message, branch)
+                    self.dialog_observer.forks.on_response(self, status, message, branch)
         if branch.is_cancel_pending:
             self._cancel_branch(branch, now)
 
@@ -425,7 +425,7 @@ class Fork(ResponseContext):
         if is_first or self.is_invite:
             self._forward_response(status, message, branch, now)
         if self.dialog_observer is not None:
-            self.dialog_observer.on_response(self, status, message, branch)
+            self.dialog_observer.forks.on_response(self, status, message, branch)
         if branch.state != FINAL_RESPONSE_RECEIVED:
             branch.state = FINAL_RESPONSE_RECEIVED
             branch.status = status
@@ -441,7 +441,7 @@ class Fork(ResponseContext):
             if owner is not None:
                 owner.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
-                self.dialog_observer.on_fork_succeeded(self)
+                self.dialog_observer.forks.on_fork_succeeded(self)
             self.forwarding = _FREED_REQUEST_PLACEHOLDER
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
@@ -516,7 +516,7 @@ class Fork(ResponseContext):
     def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
         """Tell dialog tracking that an INVITE branch has ended before the others. BLF uses this."""
         if self.dialog_observer is not None and self.is_invite and not self.final_status:
-            self.dialog_observer.on_branch_ended(self, branch, message)
+            self.dialog_observer.forks.on_branch_ended(self, branch, message)
 
     def settle(self, now: float) -> None:
         """Continue the fork if its last open branch has failed. Calling this again has no effect.
@@ -527,7 +527,7 @@ class Fork(ResponseContext):
         while self.needs_settling and not (self.open_branch_count or self.final_status or self.is_starting_group):
             self.needs_settling = False
             observer, owner = self.dialog_observer, self.owner
-            if observer is not None and observer.has_peer_node_sent_final_response(self):
+            if observer is not None and observer.failover.has_peer_node_sent_final_response(self):
                 self.discard_without_sending()
             elif self._branches_without_response() and self._end_if_other_worker_has_call(now):
                 return
@@ -564,7 +564,7 @@ class Fork(ResponseContext):
             best = self.best_failed_branch()
             self._send_best_failure_response(best, now)
             if self.dialog_observer is not None:
-                self.dialog_observer.on_all_branches_failed(self, best)
+                self.dialog_observer.forks.on_all_branches_failed(self, best)
             self.discard_failure_responses()
         self.response_rewriter = None
 
@@ -581,7 +581,7 @@ class Fork(ResponseContext):
         self.cancel_reason_headers = reason
         self.untried_q_value_groups = None
         if self.dialog_observer is not None:
-            self.dialog_observer.on_branches_changed(self)
+            self.dialog_observer.forks.on_branches_changed(self)
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
@@ -595,7 +595,9 @@ class Fork(ResponseContext):
             if status < 300:
                 self.cancel_reason_headers = _COMPLETED_ELSEWHERE_REASON_HEADER
             if self.dialog_observer is not None:
-                self.dialog_observer.on_all_branches_failed(self, self.best_failed_branch() if self.branches else None)
+                self.dialog_observer.forks.on_all_branches_failed(
+                    self, self.best_failed_branch() if self.branches else None
+                )
             self.discard_failure_responses()
             self.untried_q_value_groups = None
             self._cancel_open_branches(now)
@@ -605,7 +607,7 @@ class Fork(ResponseContext):
         if (
             self.dialog_observer is None
             or self.final_status
-            or not self.dialog_observer.is_call_owned_by_other_worker_or_node(self)
+            or not self.dialog_observer.failover.is_call_owned_by_other_worker_or_node(self)
         ):
             return False
         self.discard_without_sending()
@@ -656,7 +658,7 @@ class Fork(ResponseContext):
             if (branch.has_provisional_response and branch.state != FINAL_RESPONSE_RECEIVED)
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
-        if not observer.are_responses_routed_to_anycast_peer(
+        if not observer.failover.are_responses_routed_to_anycast_peer(
             self.forwarding, len(responding) > 0, self._branches_without_response()
         ):
             return False
@@ -697,7 +699,7 @@ class Fork(ResponseContext):
     def time_out_open_branches(self, now: float) -> None:
         """Give up all unanswered branches, because the timeout that the policy gave `relay()` expired."""
         if self.final_status or (
-            self.dialog_observer is not None and self.dialog_observer.should_delay_ring_timeout(self)
+            self.dialog_observer is not None and self.dialog_observer.failover.should_delay_ring_timeout(self)
         ):
             return
         if not self._end_if_other_worker_has_call(now):

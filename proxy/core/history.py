@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
 from proxy.core.reject_reasons import CdrFields, is_challenge_meant_for_caller, record_branch_failure
+from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
-from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, extract_user_at_host
+from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
 

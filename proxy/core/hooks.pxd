@@ -41,28 +41,34 @@ cdef class Feature:
         self, Message message, object resume_callback, Address destination
     ) except -1
 
-cdef class DialogObserver:
-    cpdef Dialog find_dialog(self, ForwardingState forwarding_state)
-    cdef int before_forward(self, ForwardingState forwarding_state, list targets) except -1
-    cdef on_invite_rejected(self, ForwardingState forwarding_state, int status)
-    cdef on_initial_invite(self, object request)
+cdef class ForkObserver:
     cdef on_branches_changed(self, BranchEventHandler fork)
-    cdef bint is_call_owned_by_other_worker_or_node(self, BranchEventHandler fork) except -1
-    cdef bint take_over_orphaned_call_setup(
-        self, Message message, bytes data, Address source, int listener
-    ) except -1
     cdef on_response(self, BranchEventHandler fork, int status, Message message, Branch branch)
     cdef on_branch_ended(self, BranchEventHandler fork, Branch branch, Message message)
     cdef on_fork_succeeded(self, BranchEventHandler fork)
     cdef on_all_branches_failed(self, BranchEventHandler fork, Branch best_branch)
+    cdef bint may_be_late_answer(self, BranchEventHandler fork, Message response) except -1
+
+cdef class FailoverObserver:
+    cdef on_initial_invite(self, object request)
+    cdef bint is_call_owned_by_other_worker_or_node(self, BranchEventHandler fork) except -1
+    cdef bint take_over_orphaned_call_setup(
+        self, Message message, bytes data, Address source, int listener
+    ) except -1
     cdef bint are_responses_routed_to_anycast_peer(
         self, ForwardingState forwarding_state, bint has_response, list unresponsive_branches
     ) except *
+
+cdef class DialogObserver:
+    cdef readonly ForkObserver forks
+    cdef readonly FailoverObserver failover
+    cpdef Dialog find_dialog(self, ForwardingState forwarding_state)
+    cdef int before_forward(self, ForwardingState forwarding_state, list targets) except -1
+    cdef on_invite_rejected(self, ForwardingState forwarding_state, int status)
     cdef bint before_stateless_forwarding(self, ForwardingState forwarding_state) except -1
     cpdef on_ack_sent(self, ForwardingState forwarding_state)
     cdef Message restore_cseq_and_dialog_ids(self, Message response)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
-    cdef bint may_be_late_answer(self, BranchEventHandler fork, Message response) except -1
     cdef bint on_unmatched_response(self, Message response) except -1
 
 cdef class TopologyHidingHooks:

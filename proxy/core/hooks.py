@@ -254,27 +254,46 @@ class Feature:
         return False
 
 
-class DialogObserver:
-    """Base class of the feature that tracks dialogs; `forwarding.dialog` is the dialog of a request."""
+class ForkObserver:
+    """The part of a `DialogObserver` that sees the branches and responses of a fork."""
 
-    def attach_hooks(self, features: FeatureRegistry) -> None:
-        """Install this object as the worker's only dialog observer."""
-        features.dialog_observer = self
+    def on_branches_changed(self, fork: BranchEventHandler) -> None:
+        """Handle a new branch of a forwarded INVITE, or the caller's CANCEL of that INVITE.
 
-    def find_dialog(self, forwarding_state: ForwardingState) -> Dialog | None:
-        """Return the dialog that a request belongs to or creates; None if none is tracked."""
-        return None
-
-    def before_forward(self, forwarding_state: ForwardingState, targets: list[Target] | None) -> int:
-        """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
-        code with which to reject it.
+        This is called before the new INVITE or the CANCEL is sent.
         """
-        return 0
 
-    def on_invite_rejected(self, forwarding_state: ForwardingState, status: int) -> None:
-        """Handle a request that was rejected or dropped before any branch was sent. This is meant
-        for initial INVITEs, but is also called for other requests.
+    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
+        """Handle a 1xx or 2xx response that was forwarded upstream. `message` is None if the fast
+        path forwarded the response without parsing it.
         """
+
+    def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
+        """Handle an INVITE branch that has ended while the caller has no final response yet."""
+
+    def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
+        """Handle the first 2xx response to a forwarded request. This is the last chance to read the
+        request, because the fork releases it afterwards.
+        """
+
+    def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
+        """Handle a fork that has ended without a 2xx response; `best_branch` is its best failure."""
+
+    def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
+        """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""
+        return False
+
+    def hang_up_late_answer(self, fork: BranchEventHandler, branch: Branch, response: Message) -> bool:
+        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
+        return False
+
+    def hang_up_stray_answer(self, response: Message, source: Address, listener: int, has_failed: bool) -> bool:
+        """Do what `hang_up_late_answer` does for a 2xx without a transaction, or whose transaction `has_failed`."""
+        return False
+
+
+class FailoverObserver:
+    """The part of a `DialogObserver` that knows what other workers and nodes have done with a call in setup."""
 
     def on_initial_invite(self, request: Any) -> None:
         """Handle an initial INVITE before the policy runs.
@@ -282,12 +301,6 @@ class DialogObserver:
         Another worker or node may have forwarded this INVITE already and then failed. The observer
         may then set `request.stored_invite_replay`, so that the saved branches are restored and the
         INVITE is not forwarded twice.
-        """
-
-    def on_branches_changed(self, fork: BranchEventHandler) -> None:
-        """Handle a new branch of a forwarded INVITE, or the caller's CANCEL of that INVITE.
-
-        This is called before the new INVITE or the CANCEL is sent.
         """
 
     def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
@@ -331,22 +344,6 @@ class DialogObserver:
         """
         return False
 
-    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
-        """Handle a 1xx or 2xx response that was forwarded upstream. `message` is None if the fast
-        path forwarded the response without parsing it.
-        """
-
-    def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
-        """Handle an INVITE branch that has ended while the caller has no final response yet."""
-
-    def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
-        """Handle the first 2xx response to a forwarded request. This is the last chance to read the
-        request, because the fork releases it afterwards.
-        """
-
-    def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
-        """Handle a fork that has ended without a 2xx response; `best_branch` is its best failure."""
-
     def are_responses_routed_to_anycast_peer(
         self, forwarding_state: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
@@ -356,6 +353,32 @@ class DialogObserver:
         received none.
         """
         return False
+
+
+class DialogObserver:
+    """Base class of the feature that tracks dialogs; `forwarding.dialog` is the dialog of a request."""
+
+    forks: ForkObserver
+    failover: FailoverObserver
+
+    def attach_hooks(self, features: FeatureRegistry) -> None:
+        """Install this object as the worker's only dialog observer."""
+        features.dialog_observer = self
+
+    def find_dialog(self, forwarding_state: ForwardingState) -> Dialog | None:
+        """Return the dialog that a request belongs to or creates; None if none is tracked."""
+        return None
+
+    def before_forward(self, forwarding_state: ForwardingState, targets: list[Target] | None) -> int:
+        """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
+        code with which to reject it.
+        """
+        return 0
+
+    def on_invite_rejected(self, forwarding_state: ForwardingState, status: int) -> None:
+        """Handle a request that was rejected or dropped before any branch was sent. This is meant
+        for initial INVITEs, but is also called for other requests.
+        """
 
     def before_stateless_forwarding(self, forwarding_state: ForwardingState) -> bool:
         """Inspect an ACK or CANCEL before it is forwarded statelessly. Return False if it was
@@ -377,18 +400,6 @@ class DialogObserver:
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Handle a response that is forwarded without a transaction."""
-
-    def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
-        """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""
-        return False
-
-    def hang_up_late_answer(self, fork: BranchEventHandler, branch: Branch, response: Message) -> bool:
-        """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
-        return False
-
-    def hang_up_stray_answer(self, response: Message, source: Address, listener: int, has_failed: bool) -> bool:
-        """Do what `hang_up_late_answer` does for a 2xx without a transaction, or whose transaction `has_failed`."""
-        return False
 
     def on_response_overdue(self, forwarding_state: ForwardingState) -> None:
         """Handle a forwarded BYE or UPDATE that has had no final response for some seconds."""

@@ -289,7 +289,7 @@ class ProxyCore:
         if match != ABSORBED_BY_TRANSACTION and 200 <= message.status < 300 and message.cseq_method == "INVITE":
             observer, has_failed = worker.features.dialog_observer, match == _RESPONSE_AFTER_FINAL_RESPONSE
             if (
-                observer is not None and observer.hang_up_stray_answer(message, source, listener, has_failed)
+                observer is not None and observer.forks.hang_up_stray_answer(message, source, listener, has_failed)
             ) or has_failed:
                 return
         if match == _RESPONSE_WITHOUT_TRANSACTION:

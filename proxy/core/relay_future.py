@@ -150,4 +150,4 @@ def _open_branches(fork: Fork) -> list[Branch]:
 def _store_branches(fork: Fork) -> None:
     """Update the branches in the dialog record of a tracked call, for a worker or node that takes it over."""
     if fork.dialog_observer is not None:  # the cast is needed to call a C-only method
-        cython.cast(Fork, fork).dialog_observer.on_branches_changed(fork)
+        cython.cast(Fork, fork).dialog_observer.forks.on_branches_changed(fork)

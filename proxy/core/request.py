@@ -135,7 +135,7 @@ class ServerRequest(PolicyRunner):
         if self.forwarding.is_invite and not self.in_dialog:
             observer = self.worker.features.dialog_observer
             if observer is not None:
-                observer.on_initial_invite(self)
+                observer.failover.on_initial_invite(self)
         if (
             message.has(ROUTE)
             or self.in_dialog

@@ -7,7 +7,7 @@ from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
-cdef int _ROUTE_COOKIE_BYTES, ROUTE, SIP_PORT
+cdef int _ROUTE_COOKIE_BYTES, ROUTE
 cdef bytes CALLER_CONTACT_TOKEN_PARAM
 
 @cython.locals(routes=list, identity=ServerIdentity, request_uri=Uri, uri=Uri, route=NameAddr,

@@ -157,7 +157,7 @@ def _matches_tracked_dialog(forwarding_state: ForwardingState, dialog_id: bytes)
     if tracker is None:
         return False
     dialog = tracker.match_dialog(forwarding_state.message, dialog_id)
-    if dialog is None or (not dialog_id and dialog.record().dialog_id_epoch):
+    if dialog is None or (not dialog_id and dialog.dialog_id_epoch):
         return False
     forwarding_state.dialog_id = dialog.did
     forwarding_state.is_sent_by_caller = dialog.from_caller

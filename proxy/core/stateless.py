@@ -93,12 +93,14 @@ def handle_unmatched_response(worker: WorkerContext, message: Message, source: A
             message = observer.restore_cseq_and_dialog_ids(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
             is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_topology_hidden)
-            if (is_usable or message.cseq_method == "CANCEL") and observer.peers_may_have_unreplicated_calls():
+            if (is_usable or message.cseq_method == "CANCEL") and observer.failover.peers_may_have_unreplicated_calls():
                 message = restore_cseq_from_via_branch(worker, message, next_via.branch, origin)
         if address is not None and worker.branch_and_route_signer.verify_via_branch(
             message.branch, next_via.branch, origin, message
         ):
-            if observer is not None and observer.take_over_orphaned_call_setup(message, received, source, listener):
+            if observer is not None and observer.failover.take_over_orphaned_call_setup(
+                message, received, source, listener
+            ):
                 return b""
             out_listener = worker.server_identity.find_listener_with_ip_route(address, listener)
             if out_listener >= 0 and not _is_from_abandoned_branch(worker, message):
@@ -144,7 +146,7 @@ def _forward_stateless_response(
         get_topology_hiding_hooks(worker).on_stateless_response(message)
         if (
             200 <= message.status < 300
-            and observer.peers_may_have_unreplicated_calls()
+            and observer.failover.peers_may_have_unreplicated_calls()
             and is_trusted_address(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
@@ -315,14 +317,14 @@ def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from_header: boo
     `_send_to_default_targets` for `may_rewrite_from_header`.
     """
     observer = request.worker.features.dialog_observer
-    if observer is not None and observer.take_over_orphaned_call_setup(
+    if observer is not None and observer.failover.take_over_orphaned_call_setup(
         request.message, request.datagram, request.source, request.listener
     ):
         return True
     if not _prepare_stateless_request(request):
         return False
     is_forwarded = _send_to_default_targets(request, may_rewrite_from_header)
-    if observer is None or not observer.peers_may_have_unreplicated_calls():
+    if observer is None or not observer.failover.peers_may_have_unreplicated_calls():
         return is_forwarded
     _send_cancel_to_likely_targets(request, observer)
     # send no 481, so that the caller retransmits until the dialog record has been replicated
@@ -384,7 +386,7 @@ def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: Dialog
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return
     if is_trusted_address(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
-        for target, challenges in dialog_observer.guess_cancel_targets_after_node_failure(cancel.forwarding):
+        for target, challenges in dialog_observer.failover.guess_cancel_targets_after_node_failure(cancel.forwarding):
             _send_to_target(cancel, target, 1, challenges)
 
 

@@ -1,14 +1,11 @@
 cimport cython
 
+from proxy.dialog.view cimport Party
 from proxy.sip.address cimport Address
 from proxy.core.hooks cimport Feature, get_topology_hiding_hooks
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.legs cimport host_of, read_party_address, read_party_trunk
 from proxy.dialog.nat cimport is_private_address
-from proxy.dialog.record cimport (
-    find_leg_offset, dialog_key, read_leg_field, read_dialog_string,
-)
-from proxy.dialog.validation cimport contact_of_request_recipient, is_same_user_host_and_port
+from proxy.dialog.validation cimport is_same_user_host_and_port
 from proxy.registrar.lookup cimport Target, is_sips, has_tls_transport, lookup, target_for
 from proxy.core.next_hop.flows cimport (
     switch_target_to_reconnected_flow,
@@ -22,20 +19,19 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
 cdef int FIRST_STREAM_LISTENER_ID, TARGET_FROM_SIGNED_ROUTE_FLAG
-cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_NAT_ADDRESS_INDEX
-cdef int CALLER_NAT_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
+cdef int REPLACES, SIP_PORT
 
 @cython.locals(target=Target, token_target=Target, feature=Feature)
 cpdef Target target_for_request_uri(ForwardingState forwarding_state)
 @cython.locals(dialog=Dialog)
 cdef _set_nat_address(ForwardingState forwarding_state, Target target)
-@cython.locals(dialog=Dialog, routes=list, record=bytes, leg=Py_ssize_t, to_caller=bint, hop=bytes)
+@cython.locals(dialog=Dialog, routes=list, recipient=Party, hop=bytes)
 cdef bint _needs_leg_route(ForwardingState forwarding_state, Target target) except -1
 cdef _set_leg_route(ForwardingState forwarding_state, Target target)
 cpdef retarget_if_flow_closed(ForwardingState forwarding_state, Target target)
 @cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
-@cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, nat_address=bytes, target=Target)
+@cython.locals(target=Target)
 cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes request_uri)
 @cython.locals(phone=Target, target=Target, feature=Feature)
 cpdef list reachable_targets(WorkerContext worker, object request, bytes called_uri, list contacts)

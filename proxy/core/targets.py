@@ -19,21 +19,9 @@ from proxy.core.next_hop.flows import (
     party_address_after_reconnect,
     switch_target_to_reconnected_flow,
 )
-from proxy.core.next_hop.leg_route import LegRoute, Peer, read_peer
-from proxy.dialog.decoded import Leg
-from proxy.dialog.header import has_bridge_state
-from proxy.dialog.layout import (
-    CALLER_CONTACT_INDEX,
-    CALLER_NAT_ADDRESS_INDEX,
-    FROM_URI_INDEX,
-    LEG_CONTACT_INDEX,
-    LEG_NAT_ADDRESS_INDEX,
-    TO_URI_INDEX,
-)
-from proxy.dialog.legs import host_of, read_party_address, read_party_trunk
-from proxy.dialog.nat import is_private_address
-from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_field
-from proxy.dialog.validation import contact_of_request_recipient, is_same_user_host_and_port
+from proxy.core.next_hop.leg_route import LegRoute
+from proxy.dialog.nat import host_of, is_private_address
+from proxy.dialog.validation import is_same_user_host_and_port
 from proxy.registrar.layout import TARGET_FROM_SIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS_MASK
@@ -80,15 +68,8 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
 
 def _set_nat_address(forwarding_state: ForwardingState, target: Target) -> None:
     dialog = forwarding_state.dialog
-    if (
-        dialog is not None
-        and dialog.callee_leg_offset >= 0
-        and is_same_user_host_and_port(contact_of_request_recipient(dialog), target.uri)
-    ):
-        if dialog.from_caller:
-            target.received = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX)
-        else:
-            target.received = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
+    if dialog is not None and dialog.has_leg() and is_same_user_host_and_port(dialog.recipient().contact, target.uri):
+        target.received = dialog.recipient().nat_address
     if not target.received and forwarding_state.flow_tokens:
         target.received = forwarding_state.nat_address_from_flow_token(target.uri)
 
@@ -97,11 +78,11 @@ def _needs_leg_route(forwarding_state: ForwardingState, target: Target) -> bool:
     """Return False in the common case that `LegRoute` would only find the address that the request already has."""
     dialog, routes = forwarding_state.dialog, forwarding_state.get_remaining_routes()
     if forwarding_state.follows_record and dialog is not None:
-        record, leg, to_caller = dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
-        if read_party_trunk(record, leg, to_caller):
+        recipient = dialog.recipient()
+        if recipient.stored_trunk() is not None:
             return True
         hop = routes[0] if routes else target.uri
-        if not target.received and host_of(read_party_address(record, leg, to_caller)) not in hop:
+        if not target.received and host_of(recipient.address) not in hop:
             return True
     if target.received:
         return not is_reachable(forwarding_state.worker, target)
@@ -110,17 +91,13 @@ def _needs_leg_route(forwarding_state: ForwardingState, target: Target) -> bool:
 
 def _set_leg_route(forwarding_state: ForwardingState, target: Target) -> None:
     worker, dialog, listener = forwarding_state.worker, forwarding_state.dialog, forwarding_state.outgoing_listener
-    if dialog is None or dialog.callee_leg_offset < 0:
-        peer = Peer(forwarding_state.message.to_uri)
+    socket = b"" if listener < 0 else worker.server_identity.listeners[listener].hostport_with_uri_params
+    route = LegRoute(worker, target.uri, b", ".join(forwarding_state.get_remaining_routes()), socket, target.received)
+    if dialog is not None and dialog.has_leg() and dialog.from_uri:  # a placeholder has no URIs
+        forwarding_state.leg_route = route.lead_to_party(dialog.recipient())
     else:
-        peer = read_peer(dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller)
-        peer = peer if peer.aor else Peer(forwarding_state.message.to_uri)  # the record has not been replicated yet
-    leg = Leg(
-        contact=target.uri, route_set=b", ".join(forwarding_state.get_remaining_routes()), nat_address=target.received
-    )
-    leg.socket = b"" if listener < 0 else worker.server_identity.listeners[listener].hostport_with_uri_params
-    forwarding_state.leg_route = LegRoute(worker, leg, peer)
-    target.received, target.our_name = leg.nat_address, peer.our_name or target.our_name
+        forwarding_state.leg_route = route.lead_to(forwarding_state.message.to_uri)
+    target.received, target.our_name = route.nat_address, route.our_name or target.our_name
 
 
 def retarget_if_flow_closed(forwarding_state: ForwardingState, target: Target) -> None:
@@ -135,7 +112,7 @@ def _own_host_name_from_route(forwarding_state: ForwardingState) -> bytes:
     server's Route entry; empty if there is none.
     """
     dialog = forwarding_state.dialog
-    if dialog is not None and dialog.did != forwarding_state.dialog_id and has_bridge_state(dialog.encoded_record):
+    if dialog is not None and dialog.did != forwarding_state.dialog_id and dialog.has_bridge_state():
         return b""  # the Route belongs to the other call of the bridge
     routes = forwarding_state.message.values(ROUTE)[: forwarding_state.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
@@ -183,27 +160,13 @@ def _target_from_replaces(worker: WorkerContext, replaces: bytes, request_uri: b
     if tracker is None:
         return None
     call_id, to_tag, from_tag = split_replaces_value(get_topology_hiding_hooks(worker).unmask_replaces_header(replaces))
-    for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
-        dialog = tracker.get_dialog(dialog_key(call_id, caller_tag))
-        if dialog is None:
-            continue
-        leg = find_leg_offset(dialog.encoded_record, callee_tag)
-        if leg < 0:
-            continue
-        if callee_tag == to_tag:
-            contact = read_leg_field(dialog.encoded_record, leg, LEG_CONTACT_INDEX)
-            nat_address = read_leg_field(dialog.encoded_record, leg, LEG_NAT_ADDRESS_INDEX)
-            aor = read_dialog_string(dialog.encoded_record, TO_URI_INDEX)
-        else:
-            contact = read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
-            nat_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
-            aor = read_dialog_string(dialog.encoded_record, FROM_URI_INDEX)
-        if is_same_user_host_and_port(contact, request_uri):
-            target = target_for(request_uri)
-            target.methods = ALL_METHODS_MASK  # marks the target as a registered phone
-            target.received = party_address_after_reconnect(worker, aor, contact, nat_address)
-            return target
-    return None
+    party = tracker.find_party_by_tags(call_id, to_tag, from_tag)
+    if party is None or not is_same_user_host_and_port(party.contact, request_uri):
+        return None
+    target = target_for(request_uri)
+    target.methods = ALL_METHODS_MASK  # marks the target as a registered phone
+    target.received = party_address_after_reconnect(worker, party.uri, party.contact, party.nat_address)
+    return target
 
 
 def reachable_targets(worker: WorkerContext, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:

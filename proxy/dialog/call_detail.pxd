@@ -1,9 +1,12 @@
 cimport cython
 
-from proxy.dialog.ended_call cimport read_caller_account, read_failure_cause, read_time_without_clock_jumps_ms
+from proxy.dialog.account cimport read_caller_account
+from proxy.dialog.ended_call cimport read_failure_cause
 from proxy.dialog.fields cimport read_optional_field_value
-from proxy.dialog.legs cimport host_of
+from proxy.dialog.header cimport read_time_without_clock_jumps_ms
+from proxy.dialog.nat cimport host_of
 from proxy.dialog.record cimport read_dialog_string, read_leg_field
+from proxy.dialog.view cimport DialogView
 from proxy.shm.named_values cimport decode_pairs, find_value_by_name
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
@@ -29,7 +32,7 @@ cdef tuple _ENDING_PARTY_BY_REASON_ID, _END_REASON_TEXTS_AS_BYTES, REMOTE_REJECT
 cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
-cpdef bytes format_cdr(bytes key, bytes encoded_dialog, tuple variables)
+cpdef bytes format_cdr(DialogView call, tuple variables)
 @cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", line=BytesBuilder,
                tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
                bridge=bytes, destination=bytes)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import cython
 import orjson
 
+from proxy.dialog.account import read_caller_account
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.clock_steps import (
@@ -18,8 +19,9 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import read_caller_account, read_failure_cause, read_time_without_clock_jumps_ms
+from proxy.dialog.ended_call import read_failure_cause
 from proxy.dialog.fields import read_optional_field_value
+from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -48,11 +50,12 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
     VARIABLES_INDEX,
 )
-from proxy.dialog.legs import host_of
+from proxy.dialog.nat import host_of
 from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.remote_phones import find_remote_phone
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
+from proxy.dialog.view import DialogView
 from proxy.shm.named_values import decode_pairs, find_value_by_name
 from proxy.sip.bytes_builder import BytesBuilder
 
@@ -79,13 +82,15 @@ _cdr_buffer = BytesBuilder()
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDetailRecord:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    cdr: CallDetailRecord = orjson.loads(format_cdr(record.key, encode_dialog_record(record), tuple(variables)))
+    cdr: CallDetailRecord = orjson.loads(
+        format_cdr(DialogView(record.key, encode_dialog_record(record)), tuple(variables))
+    )
     return cdr
 
 
-def format_cdr(key: bytes, encoded_dialog: bytes, variables: tuple[bytes, ...]) -> bytes:
+def format_cdr(call: DialogView, variables: tuple[bytes, ...]) -> bytes:
     """Return the CDR of a call as one line of JSON, with its line feed."""
-    line = _cdr_buffer
+    line, key, encoded_dialog = _cdr_buffer, call.key, call.encoded_record
     line.reset()
     leg = _find_answering_leg_offset(encoded_dialog)
     _add_party_fields_to_cdr(key, encoded_dialog, leg)

@@ -2,150 +2,86 @@
 
 A locally generated request takes the CSeq after the last one sent in that direction. Later requests
 from that party are therefore forwarded with a higher CSeq, and their responses get the original
-back. Three values per direction define the shift:
+back. Three fields of the receiving `Party` define the shift:
 
-- `Leg.proxy_cseq_to_callee`: the CSeq of the last locally generated request.
-- `Leg.caller_cseq_at_last_proxy_request`: the party's last CSeq at that time.
-- `Leg.previous_cseq_offset_to_callee`: the shift for CSeqs up to that one, whose ACK may still
-arrive.
+- `own_cseq`: the CSeq of the last locally generated request; 0 if there was none.
+- `shift_base`: the other party's last CSeq at that time.
+- `prior_shift`: the shift for CSeqs up to that one, whose ACK may still arrive.
 
 Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
 
 from __future__ import annotations
 
-import cython
-
-from proxy.dialog.decoded import Leg
-from proxy.dialog.layout import (
-    LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
-    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
-    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
-    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-    LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
-    LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
-)
-from proxy.dialog.record import find_leg_offset
+from proxy.dialog.view import Party
 from proxy.limits.bounds import MAX_CSEQ
 
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, put_u32
 
-
-def translate_cseq_for_forwarding(encoded_dialog: bytes, leg_offset: int, to_caller: bool, received_cseq: int) -> int:
-    """Return the CSeq with which to forward an in-dialog request that arrived with `received_cseq`.
-    The two differ if this server has inserted requests of its own into the dialog.
-    """
-    generated = get_u32(
-        encoded_dialog, leg_offset + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET)
-    )
-    if generated == 0:
+def translate_cseq_for_forwarding(recipient: Party, received_cseq: int) -> int:
+    """Return the CSeq with which to forward an in-dialog request that arrived with `received_cseq`."""
+    own = recipient.own_cseq
+    if own == 0:
         return received_cseq
-    shift_base = get_u32(
-        encoded_dialog,
-        leg_offset + (LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET if to_caller else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET),
-    )
-    if received_cseq > shift_base:
-        return received_cseq + generated - shift_base
-    return received_cseq + get_u32(
-        encoded_dialog,
-        leg_offset + (LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET if to_caller else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET),
-    )
+    base, prior_shift = recipient.shift_base, recipient.prior_shift
+    return received_cseq + (own - base if received_cseq > base else prior_shift)
 
 
-def cseq_before_forwarding(encoded_dialog: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
-    """Return the CSeq that a request had when it arrived, given the CSeq `sent_cseq` with which it
-    was forwarded. The two differ if this server has inserted requests of its own into the dialog.
-    """
-    generated = get_u32(
-        encoded_dialog, leg_offset + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET)
-    )
-    if generated == 0:
+def cseq_before_forwarding(recipient: Party, sent_cseq: int) -> int:
+    """Return the CSeq with which a request arrived that was forwarded with `sent_cseq`."""
+    own = recipient.own_cseq
+    if own == 0:
         return sent_cseq
-    if sent_cseq > generated:
-        shift_base = get_u32(
-            encoded_dialog,
-            leg_offset
-            + (LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET if to_caller else LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET),
-        )
-        return sent_cseq - generated + shift_base
-    return sent_cseq - get_u32(
-        encoded_dialog,
-        leg_offset + (LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET if to_caller else LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET),
-    )
+    base, prior_shift = recipient.shift_base, recipient.prior_shift
+    return sent_cseq - (own - base if sent_cseq > own else prior_shift)
 
 
-def copy_with_cseq_offset(tag: bytes, received_cseq: int, sent_cseq: int, record: bytes) -> bytearray | None:
-    """Return a copy of a dialog record that stores the CSeq offset towards the callee `tag`.
-
-    `received_cseq` is the CSeq of the caller's INVITE, and `sent_cseq` is the CSeq with which the
-    INVITE was forwarded. Return None if the callee leg is unknown or already has an offset.
-    """
-    leg = find_leg_offset(record, tag)
-    if leg < 0 or get_u32(record, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
-        return None
-    draft = bytearray(record)
-    put_u32(draft, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET, sent_cseq)
-    put_u32(draft, leg + LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, received_cseq)
-    put_u32(draft, leg + LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, sent_cseq - received_cseq)
-    return draft
+def last_sent_cseq(recipient: Party) -> int:
+    """Return the highest CSeq that a party has been sent, in a forwarded or a locally generated request."""
+    own, received = recipient.own_cseq, recipient.other.cseq
+    return own + max(received - recipient.shift_base, 0) if own else received
 
 
-def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
-    """Allocate and return the CSeq number for an in-dialog request that this server sends.
+# -- changes, for `Party.update` ---------------------------------------------------------------------------------------
 
-    The request goes to the caller if `to_caller` is True, and otherwise to the callee. `leg` is
-    updated so that requests forwarded later get higher numbers. Return 0 if the CSeq would exceed
-    its maximum.
+
+def note_received_cseq(sender: Party, cseq: int) -> bool:
+    """Record the CSeq of a party's request. Return False unless it is the highest so far."""
+    if cseq <= sender.cseq:
+        return False
+    sender.cseq = cseq
+    return True
+
+
+def set_initial_cseq_shift(callee: Party, received_cseq: int, sent_cseq: int) -> bool:
+    """Record that the INVITE was forwarded with a higher CSeq. Return False if the callee already has a shift."""
+    if callee.own_cseq:
+        return False
+    callee.own_cseq, callee.shift_base, callee.prior_shift = sent_cseq, received_cseq, sent_cseq - received_cseq
+    return True
+
+
+def allocate_cseq(recipient: Party, resent_cseq: int = 0) -> int:
+    """Allocate and return the CSeq of a request that this server sends; 0 if none is left or the leg is gone.
 
     If the request is a received one that is being sent again under a new CSeq, pass its original
     CSeq as `resent_cseq`. Its ACK then gets the new CSeq too.
     """
-    if to_caller:
-        last_cseq = max(leg.cseq, resent_cseq)
-        shift_state = next_cseq_shift_state(
-            last_cseq,
-            leg.proxy_cseq_to_caller,
-            leg.callee_cseq_at_last_proxy_request,
-            leg.previous_cseq_offset_to_caller,
-        )
-    else:
-        shift_state = next_cseq_shift_state(
-            max(leg.caller_cseq, resent_cseq),
-            leg.proxy_cseq_to_callee,
-            leg.caller_cseq_at_last_proxy_request,
-            leg.previous_cseq_offset_to_callee,
-        )
-    if shift_state[0] > MAX_CSEQ:
+    own, base, shift = recipient.own_cseq, recipient.shift_base, recipient.prior_shift
+    received = max(recipient.other.cseq, resent_cseq)
+    if own == 0 or received > base:
+        shift = own - base if own else 0
+        own, base = received + shift, received
+    if own >= MAX_CSEQ:
         return 0
-    if resent_cseq:
-        shift_state = (*shift_state[:2], shift_state[0] - resent_cseq)
-    if to_caller:
-        (leg.proxy_cseq_to_caller, leg.callee_cseq_at_last_proxy_request, leg.previous_cseq_offset_to_caller) = (
-            shift_state
-        )
-    else:
-        (leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request, leg.previous_cseq_offset_to_callee) = (
-            shift_state
-        )
-    return shift_state[0]
+    recipient.own_cseq, recipient.shift_base = own + 1, base
+    recipient.prior_shift = own + 1 - resent_cseq if resent_cseq else shift
+    return recipient.own_cseq
 
 
-def next_cseq_shift_state(
-    last_received: int, generated_cseq: int, base_cseq: int, previous_offset: int
-) -> tuple[int, int, int]:
-    """Compute the new CSeq shift for when this server inserts a request into a dialog.
+def continue_cseq_after_transfer(recipient: Party, sent_cseq: int, peer_cseq: int) -> None:
+    """Make the requests of a party's new peer, whose last CSeq is `peer_cseq`, continue after `sent_cseq`.
 
-    `last_received` is the last CSeq received from the party in whose name the request is sent. The
-    other three arguments are the current shift state, and the result is their new values:
-
-    - `generated_cseq`: the CSeq of the last inserted request, or 0 if there was none.
-    - `base_cseq`: the party's last CSeq when that request was inserted.
-    - `previous_offset`: the amount added to the party's CSeqs up to `base_cseq`.
+    Numbers may be skipped but are never lowered, because the record stores the shift unsigned.
     """
-    if generated_cseq == 0:
-        return last_received + 1, last_received, 0
-    if last_received > base_cseq:
-        shift = generated_cseq - base_cseq
-        return last_received + shift + 1, last_received, shift
-    return generated_cseq + 1, base_cseq, previous_offset
+    recipient.other.cseq = recipient.shift_base = peer_cseq
+    recipient.own_cseq, recipient.prior_shift = max(sent_cseq, peer_cseq), 0

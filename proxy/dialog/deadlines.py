@@ -1,66 +1,60 @@
 """Dialog deadlines: pure functions that decide from a record when to ping or end a call.
 
 Pings are due at multiples of their interval after the answer, so the time of the last ping is not
-stored. `DialogRecord.next_check_at` holds the next multiple, and the process that sends the ping
+stored. `DialogView.next_check_at` holds the next multiple, and the process that sends the ping
 advances it.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
-from proxy.dialog import layout
-from proxy.dialog.bridge import ParkingState, is_party_still_in_call
-from proxy.dialog.decoded import DialogRecord, decode_numbers
-from proxy.dialog.session_timers import active_session_timers
+from proxy.dialog.bridge import ParkingState
+from proxy.dialog.decoded import decode_numbers
+from proxy.dialog.intervals import (
+    ACK_TIMEOUT_S,
+    BYE_CONFIRMATION_TIMEOUT_S,
+    BYE_RECHECK_INTERVAL_S,
+    TRANSFER_RECHECK_INTERVAL_S,
+    DialogTimerSettings,
+)
+from proxy.dialog.layout import (
+    CLEANUP_PENDING_FLAGS,
+    FLAG_CANCEL_CROSSED_2XX,
+    FLAG_END_IF_CANCEL_CROSSES_2XX,
+    FLAG_END_REQUESTED,
+    FLAG_GATEWAY_BYE_PENDING,
+    FLAG_HAS_BRIDGE_STATE,
+    FLAG_HAS_SESSION_TIMER,
+    FLAG_OPTIONS_PING_CALLEE,
+    FLAG_OPTIONS_PING_CALLER,
+    FLAG_REINVITE_PING_CALLEE,
+    FLAG_REINVITE_PING_CALLER,
+)
+from proxy.dialog.session_timers import SessionTimer, active_session_timers, session_timer_of
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.view import DialogView, Party
 
-BYE_RESPONSE_TIMEOUT_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
-BYE_CONFIRMATION_TIMEOUT_S = 90  # how long a BYE to a gateway is repeated after its first failure
-BYE_RECHECK_INTERVAL_S = 3  # interval for checking that our BYEs are still in progress
-MEDIA_RELEASE_TIMEOUT_S = 300  # how long an ended dialog waits for an unresponsive media relay
-BRIDGED_CALL_HANGUP_WAIT_S = 5  # how long an ended dialog waits for its bridged call to be notified
-ACK_TIMEOUT_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
-TRANSFER_RECHECK_INTERVAL_S = 2  # interval for checking that a transfer is still in progress
-# delay before another node with the same anycast address handles a call
-ANYCAST_TAKEOVER_DELAY_S = 10
-# a dialog overdue for this long is assumed to be abandoned by its node
-DIALOG_ABANDONED_AFTER_S = 600
-OPTIONS_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_OPTIONS_PING_CALLEE
-REINVITE_PING_FLAGS = layout.FLAG_REINVITE_PING_CALLER | layout.FLAG_REINVITE_PING_CALLEE
+_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
+_CONFIRMED = int(DialogState.CONFIRMED)
+_NO_REASON = EndReason.NONE
+OPTIONS_PING_FLAGS = FLAG_OPTIONS_PING_CALLER | FLAG_OPTIONS_PING_CALLEE
+REINVITE_PING_FLAGS = FLAG_REINVITE_PING_CALLER | FLAG_REINVITE_PING_CALLEE
+CALLER_PING_FLAGS = FLAG_OPTIONS_PING_CALLER | FLAG_REINVITE_PING_CALLER
+CALLEE_PING_FLAGS = FLAG_OPTIONS_PING_CALLEE | FLAG_REINVITE_PING_CALLEE
 # these flags may require us to send a re-INVITE
-FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | layout.FLAG_HAS_SESSION_TIMER
+FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | FLAG_HAS_SESSION_TIMER
 # these flags make us end the call if a party stops responding
-KEEPALIVE_FLAGS = OPTIONS_PING_FLAGS | REINVITE_PING_FLAGS | layout.FLAG_HAS_SESSION_TIMER
+KEEPALIVE_FLAGS = OPTIONS_PING_FLAGS | REINVITE_PING_FLAGS | FLAG_HAS_SESSION_TIMER
 # Flags that require a check of the dialog before its lifetime expires.
 FLAGS_NEEDING_CHECK_BEFORE_EXPIRY = (
     OPTIONS_PING_FLAGS
     | REINVITE_PING_FLAGS
-    | layout.FLAG_END_IF_CANCEL_CROSSES_2XX
-    | layout.FLAG_END_REQUESTED
-    | layout.FLAG_HAS_BRIDGE_STATE
-    | layout.FLAG_HAS_SESSION_TIMER
+    | FLAG_END_IF_CANCEL_CROSSES_2XX
+    | FLAG_END_REQUESTED
+    | FLAG_HAS_BRIDGE_STATE
+    | FLAG_HAS_SESSION_TIMER
 )
-
-
-@dataclass(frozen=True, slots=True)
-class DialogTimerSettings:
-    """Configured dialog timer intervals, in seconds."""
-
-    options_ping_interval_s: int = 30
-    reinvite_ping_interval_s: int = 300
-    cancel_2xx_race_timeout_s: int = 5
-    ended_dialog_retention_s: int = 5
-    reconnect_grace_s: int = 60
-
-
-@dataclass(frozen=True, slots=True)
-class DialogKeepalivePing:
-    """An in-dialog request that checks whether one party still has the dialog."""
-
-    to_caller: bool
-    method: str
 
 
 class ByeRetries(NamedTuple):
@@ -80,19 +74,19 @@ class ByeRetries(NamedTuple):
         return not now < self.due_at < now + BYE_CONFIRMATION_TIMEOUT_S
 
 
-def _next_bye_check_time(record: DialogRecord, now: int) -> int:
+def _next_bye_check_time(record: DialogView, now: int) -> int:
     retries = ByeRetries.decode(record.bye_retries)
     return now + BYE_RECHECK_INTERVAL_S if retries.is_due(now) else min(retries.due_at, now + BYE_RECHECK_INTERVAL_S)
 
 
-def reason_to_end_call_now(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
+def reason_to_end_call_now(record: DialogView, now: int, intervals: DialogTimerSettings) -> EndReason:
     """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
-    if record.state == DialogState.DELETED:
-        return EndReason.NONE
-    if record.flags & layout.FLAG_END_REQUESTED:
+    if not record.is_live:
+        return _NO_REASON
+    if record.has_flag(FLAG_END_REQUESTED):
         return EndReason(record.end_reason)
-    if record.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
-        return EndReason.NONE
+    if record.state < _AWAITING_ACK:
+        return _NO_REASON
     if record.timeout_at and now >= record.timeout_at:
         return EndReason.LIFETIME_TIMEOUT
     if (
@@ -102,24 +96,24 @@ def reason_to_end_call_now(record: DialogRecord, now: int, intervals: DialogTime
         return EndReason.SIP_RACE_CONDITION
     if 0 < _ack_deadline(record) <= now:
         return EndReason.SETUP_TIMEOUT
-    if any(
-        not timer.refresh_method and timer.refresh_or_bye_due_at <= now
-        for timer in active_session_timers(record).values()
-    ):
-        return EndReason.PING_TIMEOUT
-    return EndReason.NONE
+    for timer in _session_timers(record):
+        if not timer.refresh_method and timer.refresh_or_bye_due_at <= now:
+            return EndReason.PING_TIMEOUT
+    return _NO_REASON
 
 
-def _must_end_after_cancel_2xx_race(record: DialogRecord) -> bool:
+def _session_timers(record: DialogView) -> list[SessionTimer]:
+    return [*active_session_timers(record).values()] if record.session_timer_state else []
+
+
+def _must_end_after_cancel_2xx_race(record: DialogView) -> bool:
     """Return True if a call must be ended because its CANCEL and its 2xx crossed each other. This
     applies only if the policy has asked for such calls to be ended.
     """
-    return bool(record.flags & layout.FLAG_CANCEL_CROSSED_2XX) and bool(
-        record.flags & layout.FLAG_END_IF_CANCEL_CROSSES_2XX
-    )
+    return record.has_flag(FLAG_CANCEL_CROSSED_2XX) and record.has_flag(FLAG_END_IF_CANCEL_CROSSES_2XX)
 
 
-def _ack_deadline(record: DialogRecord) -> int:
+def _ack_deadline(record: DialogView) -> int:
     """Return the Unix time by which an answered call must receive its ACK, or 0 if no ACK is outstanding.
 
     The ACK is required by RFC 3261 §13.2.2.4, and a callee stops waiting for it after 64*T1 (RFC
@@ -128,64 +122,60 @@ def _ack_deadline(record: DialogRecord) -> int:
     A forked call that several callees have answered has no deadline while one of them has its ACK
     and is still in the call.
     """
-    states = {leg.state for leg in record.callees}
-    if DialogState.CONFIRMED in states or DialogState.CONFIRMED_NA not in {*states, record.state}:
+    states = [leg.state for leg in record.callees]
+    if _CONFIRMED in states or (_AWAITING_ACK not in states and record.state != _AWAITING_ACK):
         return 0
-    answered_ms = max([record.answered_ms, *(leg.answered_at_ms for leg in record.callees)])
+    answered_ms = max([leg.answered_at_ms for leg in record.callees] + [record.answered_ms])
     return answered_ms // 1000 + ACK_TIMEOUT_S
 
 
-def confirm_dialog_without_ack(record: DialogRecord) -> None:
-    """Mark an answered call as confirmed although no ACK was seen.
-
-    This is for a node that has taken the call over, because the ACK may have gone to the failed
-    node.
-    """
-    if record.state == DialogState.CONFIRMED_NA:
-        record.state = DialogState.CONFIRMED
+def confirm_dialog_without_ack(record: DialogView) -> bool:
+    """Mark an answered call as confirmed, because its ACK may have gone to a failed node. Always return True."""
+    if record.state == _AWAITING_ACK:
+        record.state = _CONFIRMED
     for leg in record.callees:
-        if leg.state == DialogState.CONFIRMED_NA:
-            leg.state = DialogState.CONFIRMED
+        if leg.state == _AWAITING_ACK:
+            leg.state = _CONFIRMED
+    return True
 
 
-def list_due_keepalive_requests(
-    record: DialogRecord, now: int, timer_settings: DialogTimerSettings
-) -> list[DialogKeepalivePing]:
-    """Return the keepalive requests that must now be sent to the parties of a confirmed call.
+def due_keepalive_method(party: Party, now: int, intervals: DialogTimerSettings) -> str:
+    """Return the method of the keepalive request that a party must be sent now; empty if none is due.
 
-    Each party gets at most one: a re-INVITE or a session refresh takes the place of an OPTIONS
-    ping.
+    A re-INVITE or a session refresh takes the place of an OPTIONS ping.
     """
-    if record.state != DialogState.CONFIRMED or not 0 < record.next_check_at <= now:
-        return []
-    answered_at = record.answered_ms // 1000
-    method_by_party = {
-        to_caller: timer.refresh_method.decode()
-        for to_caller, timer in active_session_timers(record).items()
-        if timer.refresh_method and timer.refresh_or_bye_due_at <= now
-    }
-    for bit, to_caller, method, interval in (
-        (layout.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", timer_settings.options_ping_interval_s),
-        (layout.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", timer_settings.options_ping_interval_s),
-        (layout.FLAG_REINVITE_PING_CALLER, True, "INVITE", timer_settings.reinvite_ping_interval_s),
-        (layout.FLAG_REINVITE_PING_CALLEE, False, "INVITE", timer_settings.reinvite_ping_interval_s),
+    call = party.dialog
+    if (
+        call.state != _CONFIRMED
+        or party.state != _CONFIRMED
+        or not 0 < call.next_check_at <= now
+        or not party.is_in_call
     ):
-        rounds = (now - answered_at) // interval
-        is_due = rounds > 0 and answered_at + rounds * interval >= record.next_check_at
-        is_needed = method == "INVITE" or to_caller not in method_by_party
-        if record.flags & bit and is_due and is_needed and is_party_still_in_call(record, to_caller):
-            method_by_party[to_caller] = method
-    return [DialogKeepalivePing(to_caller, method) for to_caller, method in method_by_party.items()]
+        return ""
+    flags = call.flags & (CALLER_PING_FLAGS if party.is_caller else CALLEE_PING_FLAGS)
+    if flags & REINVITE_PING_FLAGS and _is_round_due(call, now, intervals.reinvite_ping_interval_s):
+        return "INVITE"
+    timer = session_timer_of(party) if call.session_timer_state else None
+    if timer is not None and timer.refresh_method and timer.refresh_or_bye_due_at <= now:
+        return timer.refresh_method.decode()
+    return (
+        "OPTIONS" if flags & OPTIONS_PING_FLAGS and _is_round_due(call, now, intervals.options_ping_interval_s) else ""
+    )
 
 
-def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
+def _is_round_due(call: DialogView, now: int, interval_s: int) -> bool:
+    answered_at = call.answered_ms // 1000
+    return now - answered_at >= interval_s and now - (now - answered_at) % interval_s >= call.next_check_at
+
+
+def is_parked_call_check_due(record: DialogView, now: int) -> bool:
     """Return True if a parked call needs attention now. Either its recall is due, or it must be
     checked whether the caller's ACK has arrived.
     """
     return bool(record.parking_state) and _next_parked_call_check_time(record) <= now
 
 
-def _next_parked_call_check_time(record: DialogRecord) -> int:
+def _next_parked_call_check_time(record: DialogView) -> int:
     """Return the time at which a parked call must be checked next, normally for its recall.
 
     While the caller's ACK is missing, the check comes sooner, because the ACK may have been lost in
@@ -197,31 +187,31 @@ def _next_parked_call_check_time(record: DialogRecord) -> int:
     return min(parking_state.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_INTERVAL_S)
 
 
-def is_parked_call_unacked(record: DialogRecord, parking_state: ParkingState) -> bool:
+def is_parked_call_unacked(record: DialogView, parking_state: ParkingState) -> bool:
     """Return True if a parked caller has not yet acknowledged this server's 2xx."""
-    is_new = record.state == DialogState.CONFIRMED_NA and parking_state.local_to_tag != b""
-    return is_new and is_party_still_in_call(record, True)
+    is_new = record.state == _AWAITING_ACK and parking_state.local_to_tag != b""
+    return is_new and record.caller.is_in_call
 
 
-def next_dialog_timer_deadline(record: DialogRecord, now: int, timer_settings: DialogTimerSettings) -> int:
+def next_dialog_timer_deadline(record: DialogView, now: int, timer_settings: DialogTimerSettings) -> int:
     """Return the Unix time at which the next timer of an answered or ended dialog expires.
 
     The periodic sweep then looks at the dialog, for example to ping, end or remove it.
     """
-    if record.state == DialogState.DELETED:
-        if record.flags & layout.CLEANUP_PENDING_FLAGS:
+    if not record.is_live:
+        if record.has_flag(CLEANUP_PENDING_FLAGS):
             return _next_bye_check_time(record, now)
         return record.ended_ms // 1000 + timer_settings.ended_dialog_retention_s
-    if record.flags & layout.FLAG_END_REQUESTED:
+    if record.has_flag(FLAG_END_REQUESTED):
         return now
     deadlines = [record.timeout_at] if record.timeout_at else []
-    if record.flags & layout.FLAG_GATEWAY_BYE_PENDING:
+    if record.has_flag(FLAG_GATEWAY_BYE_PENDING):
         deadlines.append(_next_bye_check_time(record, now))
     if record.transfer_state:
         deadlines.append(now + TRANSFER_RECHECK_INTERVAL_S)
     elif record.parking_state:
         deadlines.append(_next_parked_call_check_time(record))
-    deadlines += [timer.refresh_or_bye_due_at for timer in active_session_timers(record).values()]
+    deadlines += [timer.refresh_or_bye_due_at for timer in _session_timers(record)]
     answered_at = record.answered_ms // 1000
     if _must_end_after_cancel_2xx_race(record):
         deadlines.append(answered_at + timer_settings.cancel_2xx_race_timeout_s)
@@ -231,6 +221,6 @@ def next_dialog_timer_deadline(record: DialogRecord, now: int, timer_settings: D
         (OPTIONS_PING_FLAGS, timer_settings.options_ping_interval_s),
         (REINVITE_PING_FLAGS, timer_settings.reinvite_ping_interval_s),
     ):
-        if record.flags & bits:
+        if record.has_flag(bits):
             deadlines.append(answered_at + ((now - answered_at) // interval + 1) * interval)
-    return min(deadlines, default=record.next_check_at)
+    return min(deadlines) if deadlines else record.next_check_at

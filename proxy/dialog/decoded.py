@@ -1,4 +1,4 @@
-"""Dialog records as objects, for commands, CDRs, replication and infrequent changes.
+"""A whole dialog record as plain data, for database rows, listings and merging replicas. Features use view.py.
 
 The two dataclasses define everything that is known about a call. A field added to either is stored,
 merged, written to the database and replicated without further code. `_declare_int_field` and
@@ -201,18 +201,6 @@ class DialogRecord:
     def end_reason_text(self) -> str:
         """The reason why the dialog ended, in the wording that OpenSIPS uses."""
         return END_REASON_TEXTS[EndReason(self.end_reason)]
-
-    def find_callee(self, tag: bytes) -> Leg | None:
-        """Return the callee leg with this To tag, or None."""
-        return next((leg for leg in self.callees if leg.tag == tag), None)
-
-    def is_gateway(self, callee: Leg, is_caller: bool) -> bool:
-        """Return True if the caller, or else this callee, is a gateway."""
-        return bool(self.flags & layout.FLAG_CALLER_IS_GATEWAY if is_caller else callee.flags & layout.LEG_FLAG_GATEWAY)
-
-    def is_billing_gateway(self, callee: Leg, is_caller: bool) -> bool:
-        """Return True if the CDR must agree with this party's bill. Of two gateways, that is the callee."""
-        return self.is_gateway(callee, is_caller) and not (is_caller and self.is_gateway(callee, False))
 
 
 def decode_numbers(text: bytes, count: int) -> list[int]:

@@ -40,13 +40,14 @@ from proxy.dialog.clock_steps import (
     encode_clock_step,
     read_system_clock_jump_ms,
 )
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.cseq_shift import set_initial_cseq_shift
+from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
 from proxy.dialog.fields import copy_with_optional_field
+from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id, read_leg_field
+from proxy.dialog.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id
 from proxy.dialog.record_checks import is_valid_dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
@@ -56,6 +57,7 @@ from proxy.dialog.transitions import (
     mark_dialog_ended,
     mark_leg_answered_without_2xx,
 )
+from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
@@ -139,7 +141,7 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     """
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
-    callee_tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, layout.LEG_TAG_INDEX)
+    callee_tag = dialog.sender().callee_tag
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
@@ -176,7 +178,7 @@ def apply_deferred_message_to_dialog(store: DialogStore, message: MessageAwaitin
         return False, None
     dialog, message = match
     was_live = dialog.is_live
-    dialog.edit_encoded_record(partial(_copy_updated_for_late_message, store, message))
+    dialog.update(_copy_updated_for_late_message, message)
     is_applied = not dialog.commit_failed and _is_message_applied_to_record(dialog.encoded_record, message)
     return is_applied, dialog if was_live and not dialog.is_live else None
 
@@ -270,12 +272,9 @@ def _is_message_applied_to_record(payload: bytes, unmatched: MessageAwaitingDial
     return is_answered and not flags & layout.FLAG_ANSWER_INFERRED_FROM_BYE
 
 
-def _copy_updated_for_late_message(
-    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes
-) -> bytes | None:
-    """Return the dialog record `payload` updated for an ACK, BYE or response that is applied late;
-    None if nothing changes.
-    """
+def _copy_updated_for_late_message(dialog: Dialog, unmatched: MessageAwaitingDialog) -> bytearray | None:
+    """Return a call's record updated for an ACK, BYE or response that is applied late; None if nothing changes."""
+    store, payload = dialog.store, dialog.encoded_record
     if get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_CDR_WRITE_STARTED:
         return None
     if unmatched.callee_addresses is not None:
@@ -296,7 +295,7 @@ def _copy_updated_for_late_message(
         )
         if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(payload, time_offset):
             updated = copy_with_optional_field(updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms))
-    return updated
+    return bytearray(updated)
 
 
 def _copy_updated_for_peer_2xx(
@@ -327,19 +326,17 @@ def _copy_with_callee_address(
     None if the call has ended or the callee's leg already has an address. The leg is marked as
     answered only later, when the ACK is applied.
     """
-    record = decode_dialog_record(dialog_key(answer.call_id, answer.caller_tag), payload)
-    leg = record.find_callee(answer.callee_tag)
-    if leg is None and len(record.callees) < MAX_DIALOG_LEGS:
-        leg = Leg(answer.callee_tag, state=DialogState.EARLY, caller_cseq=record.invite_cseq)
-        record.callees.append(leg)
-    if leg is None or leg.destination or record.state == DialogState.DELETED:
+    call = DialogView(dialog_key(answer.call_id, answer.caller_tag), payload)
+    callee = call.find_party(answer.callee_tag)
+    if callee is None and len(call.callees) < MAX_DIALOG_LEGS:
+        callee = call.add_callee(answer.callee_tag)
+    if callee is None or callee.address or not call.is_live:
         return None
-    leg.destination, leg.nat_address, leg.contact, leg.route_set = address
-    leg.socket = leg.socket or record.caller.socket
-    if answer.cseq > record.invite_cseq and not leg.proxy_cseq_to_callee:  # after trunk authentication
-        leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request = (answer.cseq, record.invite_cseq)
-        leg.previous_cseq_offset_to_callee = answer.cseq - record.invite_cseq
-    return encode_dialog_record(record)
+    callee.address, callee.nat_address, callee.contact, callee.route_set = address
+    callee.socket = callee.socket or call.caller.socket
+    if answer.cseq > call.invite_cseq:  # after trunk authentication
+        set_initial_cseq_shift(callee, call.invite_cseq, answer.cseq)
+    return call.encoded_record
 
 
 def _copy_ended_by_failure_response(

@@ -5,85 +5,72 @@ from proxy.dialog.fields cimport (
     mutable_copy_with_optional_field,
     copy_dialog_with_profile_added, read_optional_field_value,
 )
-from proxy.dialog.record cimport (
-    read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, read_dialog_string,
-    replace_dialog_field,
-)
+from proxy.dialog.header cimport count_profiles, read_state
+from proxy.dialog.record cimport read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, replace_dialog_field
 from proxy.dialog.transitions cimport (
-    CalleeResponse, apply_bye_response_to_dialog, apply_1xx_to_dialog, apply_2xx_to_dialog,
-    apply_ack_to_dialog,
+    CalleeResponse, apply_bye_response_to_dialog, apply_1xx_to_dialog, apply_2xx_to_dialog, apply_ack_to_dialog,
     mark_leg_answered_without_2xx, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
-    was_call_setup_timer_restarted_recently, replace_remote_target,
+    was_call_setup_timer_restarted_recently,
 )
 from proxy.dialog.store cimport DialogStore, dialog_record_version
-from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u32, get_u64, put_u16, put_u32
+from proxy.dialog.view cimport DialogView, Party
+from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u64, put_u16
 from proxy.sip.message cimport Message
-from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_value_by_name
+from proxy.shm.named_values cimport encode_pairs
 
 cdef bytes _NEXT_STATE_BY_STATE_AND_EVENT
 cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_DELETED, EVENT_ACK, EVENT_BYE, EVENT_INVITE_FAILED
 cdef int EVENT_LIFETIME_EXPIRED, END_REASON_FAILED
 cdef int END_REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int NEXT_TIMER_CHECK_AT_S_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET
-cdef int STATE_OFFSET
-cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET, LEG_STATE_OFFSET
-cdef int LEG_TAG_INDEX, PROFILES_INDEX, VARIABLES_INDEX
+cdef int END_STATUS_CODE_OFFSET, PROFILE_COUNT_OFFSET
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_STATE_OFFSET
+cdef int LEG_TAG_INDEX, PROFILES_INDEX
 cdef bytes EMPTY_BYTES
 cdef unsigned long long _NOT_YET_REPLICATED_SENTINEL, WRITE_FAILED_SENTINEL
-cdef int MAX_PROFILES_PER_DIALOG, MAX_VARIABLES_BYTES
+cdef int MAX_PROFILES_PER_DIALOG
 cdef int ANSWERED_DIALOGS, EXPIRED_DIALOGS, FAILED_DIALOGS, CALLS_OVER_DIALOG_PROFILE_LIMIT
 cdef int DIALOG_PROFILE_TABLE_FULL_ERRORS
 
 
 @cython.final
-cdef class Dialog:
+cdef class Dialog(DialogView):
     cdef public DialogStore store
-    cdef public bytes key, encoded_record, did
-    cdef public unsigned long long cas_token
+    cdef public unsigned long long cas_token, bye_received_ms
     cdef public Py_ssize_t callee_leg_offset
-    cdef public bint from_caller, cancelled, commit_failed
-    cdef public unsigned long long bye_received_ms
+    cdef public bint from_caller, cancelled, commit_failed, keeps_owner
     cdef public dict staged_optional_fields
+    cdef int _previous_state
 
-    cpdef bytes get_optional_field(self, bytes name)
-    cpdef bytes variable(self, bytes name)
-    cpdef list profiles(self)
-    @cython.locals(payload=bytes, draft=bytearray, _=int)
+    cpdef bint has_leg(self) noexcept
+    cpdef Party sender(self)
+    cpdef Party recipient(self)
+    cpdef bint select_sender(self, bytes callee_tag, bint is_caller) except -1
+    cpdef bint has_gateway(self) except -1
+    cpdef bint is_owned(self) except -1
+    cpdef bint is_current(self) except -1
+    @cython.locals(before=bytes, draft=bytearray, is_tombstone=bint, _=int)
+    cpdef commit_change(self, object change, tuple arguments, bint retries)
+    cpdef remove(self)
     cpdef set_optional_field(self, bytes name, bytes value)
     cpdef queue_optional_field_for_next_write(self, bytes name, bytes value)
-    @cython.locals(store=DialogStore, key=bytes, payload=bytes, is_full=bint, is_final=bint,
-                   is_member=bint, _=int)
+    @cython.locals(is_full=bint)
     cpdef bint join_profile(self, bytes name, bytes value, unsigned int limit) except -1
-    @cython.locals(draft=bytearray, _=int, callee=CalleeResponse)
-    cpdef on_provisional(self, Message response, bytes socket, bytes destination,
-                      bytes contact=*, bytes nat_address=*, int flags=*)
-    @cython.locals(draft=bytearray, _=int, was_ended=bint, callee=CalleeResponse)
-    cpdef on_answer(self, Message response, bytes socket, bytes destination,
-                   bytes contact=*, bytes nat_address=*, int flags=*)
-    @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, payload=bytes, has_missed_2xx=bint)
-    cpdef on_ack(self, bint is_for_2xx=*)
-    @cython.locals(draft=bytearray, _=int, was_live=bint, has_ended=bint)
-    cpdef bint on_bye_response(self, unsigned int cseq, int status) except *
-    @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, offset=Py_ssize_t)
-    cpdef on_in_dialog_request(self, Message request)
-    @cython.locals(payload=bytes, _=int, leg=Py_ssize_t)
-    cpdef on_target_refresh(
-        self, bytes contact, bytes nat_address, bytes other_party_contact,
-        bytes other_party_nat_address
+    cpdef on_provisional(
+        self, Message response, bytes socket, bytes destination, bytes contact=*, bytes nat_address=*, int flags=*
     )
-    @cython.locals(payload=bytes, _=int)
+    cpdef on_answer(
+        self, Message response, bytes socket, bytes destination, bytes contact=*, bytes nat_address=*, int flags=*
+    )
+    cpdef on_ack(self, bint is_for_2xx=*)
+    cpdef bint on_bye_response(self, unsigned int cseq, int status) except -1
+    cpdef on_in_dialog_request(self, Message request)
     cpdef store_rewritten_uris(self, bytes contact, bytes from_uri, bytes to_uri)
-    @cython.locals(reason=int)
-    cpdef bint on_failure(self, int status) except *
-    @cython.locals(draft=bytearray, _=int, p="const unsigned char *")
+    cpdef bint on_failure(self, int status) except -1
     cpdef extend_setup_deadline(self)
-    @cython.locals(draft=bytearray, _=int, state=int, p="const unsigned char *",
-                   inferred="unsigned int")
-    cpdef bint end(self, int event, int reason, int code, unsigned int flags=*) except *
-    @cython.locals(store=DialogStore, payload=bytes, cas_token="unsigned long long", name=bytes,
-                   value=bytes, changed=bytearray)
-    cdef bint _commit(self, bytearray mutable_record) except *
+    cpdef bint end(self, int event, int reason, int code, bint sends_byes=*) except -1
+    @cython.locals(cas_token="unsigned long long", name=bytes, value=bytes, payload=bytes)
+    cdef bint _write(self, bytearray mutable_record) except -1
     @cython.locals(cas_token="unsigned long long", payload=bytes, leg=Py_ssize_t, tag=bytes)
     cpdef bint reload(self) except -1
     @cython.locals(leg=Py_ssize_t)
@@ -92,15 +79,25 @@ cdef class Dialog:
     cdef unsigned int _inferred_end_flags(self, int reason) except? 1
     @cython.locals(payload=bytes, old_record=bytes, offset=int)
     cdef bytearray _with_system_clock_adjustment(self, bytearray mutable_record)
-    cdef _count_ended_dialog(self, int event, int state)
+    cdef _on_state_changed(self)
+    cdef bint _has_just_ended(self) except -1
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
     cdef bint _add_profile_member(self, bytes key, unsigned int limit) except *
     cdef _remove_profile_member(self, bytes key)
-    cdef _leave_all_profiles(self)
-    cdef _rejoin_profiles(self)
+    cpdef release_profiles(self)
 
 
 @cython.locals(dialog=Dialog)
 cpdef Dialog make_dialog(
     DialogStore store, bytes key, bytes encoded_dialog, unsigned long long cas_token
 )
+cpdef bytearray _apply_provisional(Dialog dialog, CalleeResponse callee)
+cpdef bytearray _apply_answer(Dialog dialog, CalleeResponse callee)
+@cython.locals(leg=Py_ssize_t, has_missed_2xx=bint)
+cpdef bytearray _apply_ack(Dialog dialog, bint is_for_2xx)
+cpdef bytearray _apply_bye_response(Dialog dialog, unsigned int cseq, int status)
+@cython.locals(state=int)
+cpdef bytearray _apply_end(Dialog dialog, int event, int reason, int code, bint sends_byes)
+cpdef bytearray _apply_rewritten_uris(Dialog dialog, bytes contact, bytes from_uri, bytes to_uri)
+cpdef bytearray _apply_optional_field(Dialog dialog, bytes name, bytes value)
+cpdef bytearray _add_profile(Dialog dialog, bytes name, bytes value)

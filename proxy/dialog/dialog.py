@@ -1,14 +1,15 @@
-"""The `Dialog` class, which reads and updates one call's record in the shared dialog table.
+"""The writer of the dialog record: `Dialog`, a view of one call in the shared table.
 
-Each method makes one change in one optimistic commit. If another process committed first, the
-record is read again and the change is retried. The table in states.py decides the state
-transitions.
+Every change is one optimistic commit in `commit_change`. The table in states.py decides the state transitions.
 """
+
+# ruff: noqa: UP044 - Cython cannot parse starred annotations
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any, Unpack
 
 import cython
 
@@ -17,7 +18,7 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     encode_clock_step,
 )
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
+from proxy.dialog.cseq_shift import note_received_cseq
 from proxy.dialog.fields import (
     copy_dialog_with_profile_added,
     copy_with_optional_field,
@@ -26,31 +27,27 @@ from proxy.dialog.fields import (
     mutable_copy_with_optional_field,
     read_optional_field_value,
 )
+from proxy.dialog.header import count_profiles, read_state
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
+    BYE_PENDING_FLAGS,
     CREATED_MS_OFFSET,
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
     ENDED_ONLY_BY_TIMEOUT_FLAGS,
     FLAG_END_INFERRED_FROM_TIMEOUT,
-    FLAGS_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_CALLEE_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_OFFSET,
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
-    NEXT_TIMER_CHECK_AT_S_OFFSET,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
-    STATE_OFFSET,
-    VARIABLES_INDEX,
     WRITE_FAILED_SENTINEL,
 )
+from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.record import (
     find_leg_offset,
     format_dialog_id,
     read_dialog_id,
-    read_dialog_string,
     read_leg_field,
     replace_dialog_field,
 )
@@ -68,11 +65,11 @@ from proxy.dialog.transitions import (
     is_bye_successful,
     mark_dialog_ended,
     mark_leg_answered_without_2xx,
-    replace_remote_target,
     was_call_setup_timer_restarted_recently,
 )
+from proxy.dialog.view import Arguments, DialogView, Party, Result
 from proxy.errors import ShmError, TableFull
-from proxy.limits.bounds import MAX_DIALOG_VARIABLES_BYTES, MAX_ENCODED_DIALOG_VARIABLES_BYTES, MAX_PROFILES_PER_DIALOG
+from proxy.limits.bounds import MAX_PROFILES_PER_DIALOG
 from proxy.limits.counters import (
     ANSWERED_DIALOGS,
     CALLS_OVER_DIALOG_PROFILE_LIMIT,
@@ -80,12 +77,12 @@ from proxy.limits.counters import (
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
 )
-from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
+from proxy.shm.named_values import encode_pairs
 from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64, immutable_copy, mutable_copy, put_u16, put_u32
+    from proxy.shm.little_endian import get_u64, immutable_copy, mutable_copy, put_u16
 
 _NEXT_STATE_BY_STATE_AND_EVENT = transition_table_as_bytes()
 STATE_EARLY = int(DialogState.EARLY)
@@ -108,9 +105,9 @@ TIMEOUT_END_REASONS = frozenset(
 _MAX_DELAY_OF_IMMEDIATE_REJECTION_MS = 1_000
 
 
-@cython.freelist(64)
+@cython.no_gc
 @cython.cclass
-class Dialog:
+class Dialog(DialogView):
     """A handle for reading and changing one call's record in the shared dialog table.
 
     It holds the copy of the record that was read last. `callee_leg_offset` and `from_caller`
@@ -118,51 +115,101 @@ class Dialog:
     """
 
     store: DialogStore
-    key: bytes
-    encoded_record: bytes
     cas_token: int
-    did: bytes  # dialog ID, as carried in Record-Route
     callee_leg_offset: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
     cancelled: bool  # a CANCEL was received for the INVITE
     bye_received_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
+    keeps_owner: bool  # changes do not make this node the owner
     commit_failed: bool  # the last change could not be committed
     # optional fields to write with the next commit
     staged_optional_fields: dict[bytes, bytes] | None
+    _previous_state: int  # before the last write
 
-    # -- queries ------------------------------------------------------------------------------
+    def has_leg(self) -> bool:
+        """Return True if the dialog was looked up for an in-dialog message."""
+        return self.callee_leg_offset >= 0
 
-    @property
-    def state(self) -> int:
-        """The dialog's state, such as early or confirmed, as the integer value of a `DialogState`."""
-        p = self.encoded_record
-        return p[STATE_OFFSET]
+    def sender(self) -> Party:
+        """Return the party that sent the request for which the dialog was looked up."""
+        return self.party_at(self.callee_leg_offset, self.from_caller)
 
-    @property
-    def is_live(self) -> bool:
-        """True if the dialog has not ended."""
-        return self.state != STATE_DELETED
+    def recipient(self) -> Party:
+        """Return the party to which that request goes, and which sends its responses."""
+        return self.party_at(self.callee_leg_offset, not self.from_caller)
 
-    @property
-    def call_id(self) -> bytes:
-        """The Call-ID of the dialog."""
-        return self.key.split(b"\0", 2)[0]
+    def select_sender(self, callee_tag: bytes, is_caller: bool) -> bool:
+        """Set the party that `sender` returns. Return False if no leg has this tag."""
+        self.callee_leg_offset, self.from_caller = find_leg_offset(self.encoded_record, callee_tag), is_caller
+        return self.has_leg()
 
-    def record(self) -> DialogRecord:
-        """Return the dialog record as a `DialogRecord`, decoded from the copy that was read last."""
-        return decode_dialog_record(self.key, self.encoded_record)
+    def has_gateway(self) -> bool:
+        """Return True if the sender or the recipient is a gateway."""
+        leg = self.callee_leg_offset
+        return leg >= 0 and (self.has_gateway_at(leg, False) or self.has_gateway_at(leg, True))
 
-    def get_optional_field(self, name: bytes) -> bytes:
-        """Return the optional named field `name` of the dialog record, or empty bytes if it is absent."""
-        return read_optional_field_value(self.encoded_record, name)
+    def is_owned(self) -> bool:
+        """Return True if this node is responsible for the call's pings, timeout and CDR."""
+        return self.store.is_owned_by_this_node(self.encoded_record)
 
-    def variable(self, name: bytes) -> bytes | None:
-        """Return the value of a dialog variable, or None if it is not set."""
-        return find_value_by_name(read_dialog_string(self.encoded_record, VARIABLES_INDEX), name)
+    def sharing_tag_epoch(self) -> int:
+        """Return a number that changes whenever another node becomes active for the call; 0 without a cluster."""
+        return 0 if self.store.cluster is None else self.store.cluster.version_of_sharing_tag(self.sharing_tag)
 
-    def profiles(self) -> list[tuple[bytes, bytes]]:
-        """Return the (name, value) pairs of the profiles that the dialog belongs to."""
-        return decode_pairs(read_dialog_string(self.encoded_record, PROFILES_INDEX))
+    def is_current(self) -> bool:
+        """Return True if the table still has the record that this object shows."""
+        return self.store.table.read(self.key) == self.encoded_record
+
+    def update(
+        self, change: Callable[[Dialog, Unpack[Arguments]], Result], *arguments: Unpack[Arguments]
+    ) -> Result | None:
+        """Call `change(self, *arguments)`, and store the fields that it assigns in one write.
+
+        `change` returns a false value to discard its assignments. It runs again if another process has written first,
+        so it must have no other effect: send the messages that depend on the change afterwards.
+
+        Return the result of `change` if the record was written, and otherwise None. `commit_failed` then tells a full
+        or locked table from a change that was discarded, or whose call is gone.
+        """
+        return self.commit_change(change, (self, *arguments), False)
+
+    def update_or_retry(
+        self, change: Callable[[Dialog, Unpack[Arguments]], object], *arguments: Unpack[Arguments]
+    ) -> None:
+        """Record something that has already happened: as `update`, but a failed write is repeated later."""
+        self.commit_change(change, (self, *arguments), True)
+
+    def commit_change(self, change: Callable[..., Result], arguments: tuple[Any, ...], retries: bool) -> Result | None:
+        """Run and commit a change. One in this package may return the whole new record as a bytearray."""
+        assert not self.is_writable, "updates cannot be nested"
+        self.commit_failed = False
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            before = self.encoded_record
+            is_tombstone = read_state(before) == STATE_DELETED and is_dialog_tombstone(before)
+            if is_tombstone or self.cas_token == _NOT_YET_REPLICATED_SENTINEL:
+                return None
+            self.is_writable = True
+            try:
+                result = change(*arguments)
+                if not result:
+                    return None
+                draft: bytearray = result if isinstance(result, bytearray) else mutable_copy(self.encoded_record)
+            finally:
+                self.encoded_record, self.is_writable = before, False
+            if self._write(draft):
+                return result
+            if self.commit_failed:
+                break
+            if not self.reload():
+                return None
+        self.commit_failed = True
+        if retries:
+            self.store.queue_commit_retry(partial(self.commit_change, change, arguments, True))
+        return None
+
+    def remove(self) -> bool:
+        """Remove an ended call from the table. Return False if its record has changed since it was read."""
+        return self.store.remove_ended_dialog(self.key, self.cas_token, self.encoded_record)
 
     # -- changes caused by SIP messages -------------------------------------------------------
 
@@ -182,10 +229,7 @@ class Dialog:
         `flags` are the leg's flags.
         """
         callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            draft = apply_1xx_to_dialog(self.encoded_record, self.store, self.did, callee)
-            if draft is None or self._commit(draft):
-                return
+        self.commit_change(_apply_provisional, (self, callee), True)
 
     def on_answer(
         self,
@@ -200,20 +244,7 @@ class Dialog:
         other arguments describe the callee that answered, as for `on_provisional`.
         """
         callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            was_ended = self.encoded_record[STATE_OFFSET] == STATE_DELETED
-            draft = apply_2xx_to_dialog(self.encoded_record, self.store, self.did, callee, self.cancelled)
-            if draft is None:
-                return
-            if self._commit(draft):
-                if self.commit_failed:
-                    callee_routing = (response, socket, destination, contact, nat_address, flags)
-                    self.store.queue_commit_retry(partial(self.on_answer, *callee_routing))
-                elif self.encoded_record[STATE_OFFSET] == STATE_DELETED:
-                    self._leave_all_profiles()
-                elif was_ended:
-                    self._rejoin_profiles()
-                return
+        self.commit_change(_apply_answer, (self, callee), True)
 
     def on_ack(self, is_for_2xx: bool = False) -> None:
         """Record the ACK for a 2xx, which confirms the dialog.
@@ -221,27 +252,11 @@ class Dialog:
         Pass `is_for_2xx` if the ACK is known to be for a 2xx. The leg is then marked as answered
         even if this node has not seen that 2xx.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            leg = self.callee_leg_offset
-            if leg < 0:
-                return
-            payload = self.encoded_record
-            has_missed_2xx = is_for_2xx and not get_u64(payload, leg + LEG_ANSWERED_MS_OFFSET)
-            if has_missed_2xx and self._may_have_missed_2xx():
-                self.store.on_unmatched_ack_or_bye(self, EVENT_ACK, 0, 0)
-                self.reload()
-                return
-            if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
-                payload = mark_leg_answered_without_2xx(payload, self.store, leg, self.store.wall_ms, False)
-            draft = apply_ack_to_dialog(payload, self.store, leg, has_missed_2xx, self.cancelled)
-            if draft is None:
-                return
-            if self._commit(draft):
-                if self.encoded_record[STATE_OFFSET] == STATE_DELETED:
-                    self._leave_all_profiles()
-                if self.commit_failed:
-                    self.store.queue_commit_retry(partial(self.on_ack, is_for_2xx))
-                return
+        if is_for_2xx and self._may_have_missed_2xx():
+            self.store.on_unmatched_ack_or_bye(self, EVENT_ACK, 0, 0)
+            self.reload()
+        elif self.has_leg():
+            self.commit_change(_apply_ack, (self, is_for_2xx), True)
 
     def on_bye_response(self, cseq: int, status: int) -> bool:
         """Record the final response to the BYE with the CSeq `cseq`, which either party may have
@@ -249,78 +264,35 @@ class Dialog:
 
         Return True if the whole call has now ended; a forked call can have several callee legs.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            if self._may_have_missed_2xx() and is_bye_successful(status):
-                has_ended = bool(self.store.on_unmatched_ack_or_bye(self, EVENT_BYE, cseq, status))
-                self.reload()
-                return has_ended
-            was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
-            draft = apply_bye_response_to_dialog(
-                self.encoded_record,
-                self.store,
-                self.callee_leg_offset,
-                self.from_caller,
-                cseq,
-                status,
-                self.bye_received_ms or self.store.wall_ms,
-                self.cancelled,
-            )
-            if draft is None:
-                return False
-            if self._commit(draft):
-                if self.commit_failed:
-                    self.store.queue_commit_retry(partial(self.on_bye_response, cseq, status))
-                has_ended = was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED
-                if has_ended:
-                    self._leave_all_profiles()
-                return has_ended
-        return False
+        if self._may_have_missed_2xx() and is_bye_successful(status):
+            has_ended = bool(self.store.on_unmatched_ack_or_bye(self, EVENT_BYE, cseq, status))
+            self.reload()
+            return has_ended
+        self.bye_received_ms = self.bye_received_ms or self.store.wall_ms
+        return (
+            self.commit_change(_apply_bye_response, (self, cseq, status), True) is not None and self._has_just_ended()
+        )
 
     def on_in_dialog_request(self, request: Message) -> None:
         """Record the CSeq of an in-dialog request other than ACK or BYE."""
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            leg = self.callee_leg_offset
-            if leg < 0:
-                return
-            offset = leg + (LEG_CALLER_CSEQ_OFFSET if self.from_caller else LEG_CALLEE_CSEQ_OFFSET)
-            if request.cseq <= get_u32(self.encoded_record, offset):
-                return
-            draft = mutable_copy(self.encoded_record)
-            put_u32(draft, offset, request.cseq)
-            if self._commit(draft):
-                return
+        if self.has_leg():
+            self.commit_change(note_received_cseq, (self.sender(), request.cseq), True)
 
     def on_target_refresh(
-        self, contact: bytes, nat_address: bytes, other_party_contact: bytes, other_party_nat_address: bytes
+        self, contact: bytes, nat_address: bytes, recipient_contact: bytes, recipient_nat_address: bytes
     ) -> None:
-        """Store both parties' new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
+        """Store the sender's and the recipient's new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
-        `contact` and `nat_address` are the Contact URI and real (NAT) address of one party: the
-        caller if `self.from_caller` is True, and otherwise the callee. `other_party_contact` and
-        `other_party_nat_address` belong to the other party.
-
-        Pass an empty Contact if this node has not seen it. That party's remote target then stays
-        unchanged.
+        An empty Contact, which this node has not seen, leaves that party's remote target unchanged.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            leg = self.callee_leg_offset
-            if leg < 0:
-                return
-            payload = replace_remote_target(self.encoded_record, leg, self.from_caller, contact, nat_address)
-            payload = replace_remote_target(
-                payload, leg, not self.from_caller, other_party_contact, other_party_nat_address
-            )
-            if payload is self.encoded_record or self._commit(bytearray(payload)):
-                return
+        if self.has_leg():
+            self.update_or_retry(_refresh_targets, (contact, nat_address), (recipient_contact, recipient_nat_address))
 
     def store_rewritten_uris(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
         """Store the Contact, From and To URIs as this server rewrote them in the forwarded INVITE.
         An empty argument means that the URI was not rewritten.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            payload = copy_with_rewritten_uris(self.encoded_record, contact, from_uri, to_uri)
-            if payload is self.encoded_record or self._commit(mutable_copy(payload)):
-                return
+        self.commit_change(_apply_rewritten_uris, (self, contact, from_uri, to_uri), True)
 
     def on_failure(self, status: int) -> bool:
         """End the dialog after a final response of 300 or more; return False if it had already ended."""
@@ -333,20 +305,12 @@ class Dialog:
         The periodic cleanup ends a dialog that is past this deadline, on the assumption that its
         worker has crashed.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            p = self.encoded_record
-            if p[STATE_OFFSET] > STATE_EARLY or was_call_setup_timer_restarted_recently(
-                self.encoded_record, self.store
-            ):
-                return
-            draft = mutable_copy(self.encoded_record)
-            put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, self.store.wall + self.store.rules.setup_timeout_s)
-            if self._commit(draft):
-                return
+        if not was_call_setup_timer_restarted_recently(self.encoded_record, self.store):
+            self.update(_extend_setup_deadline)
 
     # -- changes by timers, commands and the policy -------------------------------------------
 
-    def end(self, event: int, reason: int, code: int, flags: int = 0) -> bool:
+    def end(self, event: int, reason: int, code: int, sends_byes: bool = False) -> bool:
         """End the dialog and all its callee legs.
 
         Return False if the dialog was not ended now, for example because it had already ended.
@@ -356,60 +320,22 @@ class Dialog:
                 not end on this event.
             reason: The `EndReason` to record.
             code: The SIP status code to record, or 0 for none.
-            flags: Record flags to set in the same write.
+            sends_byes: Mark a BYE to each party as pending in the same write. If that write fails, the caller must
+                repeat the call and send the BYEs; any other failed write is repeated here.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            p = self.encoded_record
-            state = p[STATE_OFFSET]
-            if _NEXT_STATE_BY_STATE_AND_EVENT[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
-                return False
-            draft = mutable_copy(self.encoded_record)
-            if code:
-                put_u16(draft, END_STATUS_CODE_OFFSET, code)
-            inferred = self._inferred_end_flags(reason) if self.store.rules.replicated else 0
-            put_u32(draft, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | flags | inferred)
-            mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
-            if self._commit(draft):
-                if self.commit_failed:
-                    self.store.queue_commit_retry(partial(self.end, event, reason, code, flags))
-                if self.encoded_record[STATE_OFFSET] != STATE_DELETED:
-                    return False
-                self._count_ended_dialog(event, state)
-                self._leave_all_profiles()
-                return True
-        return False
-
-    def modify_record(self, edit_function: Callable[[DialogRecord], bool]) -> bool:
-        """Apply an infrequent change by calling `edit_function` on the decoded record and committing it.
-
-        If `edit_function` returns False, the record is left unchanged and False is returned.
-        """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            record = self.record()
-            if not edit_function(record):
-                return False
-            if self._commit(bytearray(encode_dialog_record(record))):
-                return True
-        return False
-
-    def update_optional_fields(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Change several optional fields of a dialog record without decoding the whole record.
-
-        This is cheaper than `modify_record`. The callback `fields` gets the current encoded
-        record and returns the new values by name.
-        """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            self.staged_optional_fields = fields(self.encoded_record) or None
-            if self.staged_optional_fields is None or self._commit(mutable_copy(self.encoded_record)):
-                return
+        if self.commit_change(_apply_end, (self, event, reason, code, sends_byes), False) is None:
+            if self.commit_failed and not sends_byes:
+                self.store.queue_commit_retry(partial(self.end, event, reason, code))
+            return False
+        if event == EVENT_LIFETIME_EXPIRED:
+            self.store.counters.add(EXPIRED_DIALOGS, 1)
+        elif self._previous_state <= STATE_EARLY:
+            self.store.counters.add(FAILED_DIALOGS, 1)
+        return True
 
     def set_optional_field(self, name: bytes, value: bytes) -> None:
         """Store the optional named field `name` in the dialog record; an empty value removes it."""
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            payload = self.encoded_record
-            draft = mutable_copy_with_optional_field(payload, len(payload), name, value)
-            if draft is None or self._commit(draft):
-                return
+        self.commit_change(_apply_optional_field, (self, name, value), False)
 
     def queue_optional_field_for_next_write(self, name: bytes, value: bytes) -> None:
         """Queue the optional named field `name`, to be stored with the next change of the dialog record."""
@@ -417,44 +343,12 @@ class Dialog:
             self.staged_optional_fields = {}
         self.staged_optional_fields[name] = value
 
-    def edit_encoded_record(self, edit: Callable[[bytes], bytes | bytearray | None]) -> bool:
-        """Change the record without decoding it: `edit` gets its bytes and returns the new ones.
-
-        `edit` is called again if another process has committed first. If it returns None or its
-        argument, the record is left unchanged and False is returned.
-        """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            edited = edit(self.encoded_record)
-            if edited is None or edited is self.encoded_record:
-                return False
-            was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
-            if self._commit(bytearray(edited)):
-                if was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED:
-                    self._leave_all_profiles()
-                elif not was_live and self.encoded_record[STATE_OFFSET] != STATE_DELETED:
-                    self._rejoin_profiles()
-                return True
-        return False
-
     def set_variable(self, name: bytes, value: bytes | None) -> bool:
         """Set a dialog variable, or remove it with None.
 
         Return False if the value does not fit or the dialog is gone.
         """
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            variables = dict(decode_pairs(read_dialog_string(self.encoded_record, VARIABLES_INDEX)))
-            if value is None:
-                variables.pop(name, None)
-            else:
-                variables[name] = value
-            if len(name) > 0xFF or sum(map(len, (*variables, *variables.values()))) > MAX_VARIABLES_BYTES:
-                return False
-            blob = encode_pairs(list(variables.items()))
-            if len(blob) > MAX_ENCODED_DIALOG_VARIABLES_BYTES:
-                return False
-            if self._commit(bytearray(replace_dialog_field(self.encoded_record, VARIABLES_INDEX, blob))):
-                return value == self.variable(name)
-        return False
+        return bool(self.update(Dialog.put_variable, name, value))
 
     def join_profile(self, name: bytes, value: bytes, limit: int) -> bool:
         """Add the dialog to a profile unless that already has `limit` members (0 = unlimited).
@@ -466,53 +360,27 @@ class Dialog:
         key = store.profiles.make_table_key(name, value)
         if is_in_dialog_profile(self.encoded_record, name, value):
             return True
-        is_full = self.encoded_record[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG
+        is_full = count_profiles(self.encoded_record) >= MAX_PROFILES_PER_DIALOG
         if is_full or not self._add_profile_member(key, limit):
             return False
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            payload = self.encoded_record
-            if payload[STATE_OFFSET] == STATE_DELETED or payload[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG:
-                break
-            is_final = self._commit(copy_dialog_with_profile_added(payload, name, value))
-            is_member = is_in_dialog_profile(self.encoded_record, name, value)
-            if is_final and is_member:
-                return True
-            # the commit has failed for good, or another process has added the membership
-            if is_final or is_member:
-                break
+        if self.commit_change(_add_profile, (self, name, value), False) is not None:
+            return True
         self._remove_profile_member(key)
         return is_in_dialog_profile(self.encoded_record, name, value)
 
     def leave_profile(self, name: bytes, value: bytes) -> bool:
         """Remove the dialog from a profile; return False if it was not a member."""
         key = self.store.profiles.make_table_key(name, value)
-        for _ in range(MAX_COMMIT_ATTEMPTS):
-            memberships = self.profiles()
-            if (name, value) not in memberships:
-                return False
-            memberships.remove((name, value))
-            draft = bytearray(replace_dialog_field(self.encoded_record, PROFILES_INDEX, encode_pairs(memberships)))
-            draft[PROFILE_COUNT_OFFSET] = len(memberships)
-            if self._commit(draft):
-                self._remove_profile_member(key)
-                return True
-        return False
+        if not self.update(_remove_profile, name, value):
+            return False
+        self._remove_profile_member(key)
+        return True
 
     # -- internals ----------------------------------------------------------------------------
 
-    def _commit(self, mutable_record: bytearray) -> bool:
-        """Write the changed dialog record; return False if the change must be retried.
-
-        False means that another process wrote first, and the record has been reloaded. True means
-        that no retry is needed now: the write succeeded, the record no longer exists, or the write
-        failed and `commit_failed` is set.
-        """
+    def _write(self, mutable_record: bytearray) -> bool:
+        """Try one commit. Return False if another process wrote first, or with `commit_failed` set."""
         store = self.store
-        self.commit_failed = False
-        if self.cas_token == _NOT_YET_REPLICATED_SENTINEL:
-            return True
-        if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(self.encoded_record):
-            return True  # peers reject a tombstone that has optional fields
         if self.staged_optional_fields is not None:
             for name, value in self.staged_optional_fields.items():
                 changed = mutable_copy_with_optional_field(
@@ -525,20 +393,19 @@ class Dialog:
         if store.clock_step_ms():
             mutable_record = self._with_system_clock_adjustment(mutable_record)
         payload = store.encode_with_new_version(mutable_record, dialog_record_version(self.encoded_record))
+        if self.keeps_owner:
+            written = DialogView(self.key, payload)
+            written.owner_node = self.owner_node
+            payload = written.encoded_record
         cas_token = store.commit_record(self.key, self.cas_token, payload)
-        if cas_token > WRITE_FAILED_SENTINEL:
-            if store.on_dialog_state_change is not None and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]:
-                store.on_dialog_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
-            if self.encoded_record[STATE_OFFSET] <= STATE_EARLY < payload[STATE_OFFSET] < STATE_DELETED:
-                store.counters.add(ANSWERED_DIALOGS, 1)
-            self.encoded_record = payload
-            self.cas_token = cas_token
-            self.staged_optional_fields = None
-            return True
-        if cas_token:
-            self.commit_failed = True
-            return True
-        return not self.reload()
+        if cas_token <= WRITE_FAILED_SENTINEL:
+            self.commit_failed = cas_token == WRITE_FAILED_SENTINEL
+            return False
+        self._previous_state = read_state(self.encoded_record)
+        self.encoded_record, self.cas_token, self.staged_optional_fields = payload, cas_token, None
+        if read_state(payload) != self._previous_state:
+            self._on_state_changed()
+        return True
 
     def reload(self) -> bool:
         """Read the dialog record from shared memory again. Return False, and keep the old copy, if
@@ -554,8 +421,8 @@ class Dialog:
             if leg < 0:
                 return False
             self.callee_leg_offset = leg
-        self.encoded_record = payload
-        self.cas_token = cas_token
+        self.encoded_record, self.cas_token = payload, cas_token
+        self.reload_count += 1
         return True
 
     def _may_have_missed_2xx(self) -> bool:
@@ -610,11 +477,21 @@ class Dialog:
                     mutable_record = mutable_copy(copy_with_optional_field(payload, field_name, step))
         return mutable_record
 
-    def _count_ended_dialog(self, event: int, state: int) -> None:
-        if event == EVENT_LIFETIME_EXPIRED:
-            self.store.counters.add(EXPIRED_DIALOGS, 1)
-        elif state <= STATE_EARLY:
-            self.store.counters.add(FAILED_DIALOGS, 1)
+    def _on_state_changed(self) -> None:
+        """Update the statistics and the profile counts after a write that has changed the call's state."""
+        store, record = self.store, self.encoded_record
+        if store.on_dialog_state_change is not None:
+            store.on_dialog_state_change(self.key, self._previous_state, record)
+        if self._previous_state <= STATE_EARLY < read_state(record) < STATE_DELETED:
+            store.counters.add(ANSWERED_DIALOGS, 1)
+        elif self._has_just_ended():
+            self.release_profiles()
+        elif self._previous_state == STATE_DELETED:  # a late 2xx has revived the call, whatever the limits
+            for key in list_profile_keys(record):
+                self._add_profile_member(key, 0)
+
+    def _has_just_ended(self) -> bool:
+        return self._previous_state != read_state(self.encoded_record) == STATE_DELETED
 
     def _add_profile_member(self, key: bytes, limit: int) -> bool:
         store = self.store
@@ -636,18 +513,11 @@ class Dialog:
         except ShmError as error:
             self.store.count_commit_error(error)  # the sweep removes the member later
 
-    def _leave_all_profiles(self) -> None:
-        if self.encoded_record[PROFILE_COUNT_OFFSET]:
+    def release_profiles(self) -> None:
+        """Stop counting the call in its profiles, which the record keeps listing."""
+        if count_profiles(self.encoded_record):
             for key in list_profile_keys(self.encoded_record):
                 self._remove_profile_member(key)
-
-    def _rejoin_profiles(self) -> None:
-        """Count the dialog in its profiles again, because a late 2xx has revived it after it ended.
-
-        The limits of the profiles are ignored.
-        """
-        for key in list_profile_keys(self.encoded_record):
-            self._add_profile_member(key, 0)
 
 
 def make_dialog(store: DialogStore, key: bytes, encoded_dialog: bytes, cas_token: int) -> Dialog:
@@ -665,9 +535,94 @@ def make_dialog(store: DialogStore, key: bytes, encoded_dialog: bytes, cas_token
     dialog.from_caller = True
     dialog.cancelled = False
     dialog.bye_received_ms = 0
-    dialog.commit_failed = False
+    dialog.commit_failed = dialog.keeps_owner = dialog.is_writable = False
+    dialog.reload_count = dialog._previous_state = 0
     dialog.staged_optional_fields = None
     return dialog
 
 
-MAX_VARIABLES_BYTES = MAX_DIALOG_VARIABLES_BYTES
+# -- the changes that the methods above commit -------------------------------------------------------------------------
+
+
+def _apply_provisional(dialog: Dialog, callee: CalleeResponse) -> bytearray | None:
+    return apply_1xx_to_dialog(dialog.encoded_record, dialog.store, dialog.did, callee)
+
+
+def _apply_answer(dialog: Dialog, callee: CalleeResponse) -> bytearray | None:
+    return apply_2xx_to_dialog(dialog.encoded_record, dialog.store, dialog.did, callee, dialog.cancelled)
+
+
+def _apply_ack(dialog: Dialog, is_for_2xx: bool) -> bytearray | None:
+    record, leg, store = dialog.encoded_record, dialog.callee_leg_offset, dialog.store
+    has_missed_2xx = is_for_2xx and not get_u64(record, leg + LEG_ANSWERED_MS_OFFSET)
+    if has_missed_2xx and record[leg + LEG_STATE_OFFSET] == STATE_EARLY:
+        record = mark_leg_answered_without_2xx(record, store, leg, store.wall_ms, False)
+    return apply_ack_to_dialog(record, store, leg, has_missed_2xx, dialog.cancelled)
+
+
+def infer_answer(dialog: Dialog) -> bool:
+    """Mark the sender's leg as answered now, if it is still early. This is a change for `Dialog.update`."""
+    if dialog.sender().state != STATE_EARLY:
+        return False
+    record, store = dialog.encoded_record, dialog.store
+    dialog.replace_record(mark_leg_answered_without_2xx(record, store, dialog.callee_leg_offset, store.wall_ms, True))
+    return True
+
+
+def _apply_bye_response(dialog: Dialog, cseq: int, status: int) -> bytearray | None:
+    record, leg = dialog.encoded_record, dialog.callee_leg_offset
+    return apply_bye_response_to_dialog(
+        record, dialog.store, leg, dialog.from_caller, cseq, status, dialog.bye_received_ms, dialog.cancelled
+    )
+
+
+def _apply_end(dialog: Dialog, event: int, reason: int, code: int, sends_byes: bool) -> bytearray | None:
+    store, state = dialog.store, read_state(dialog.encoded_record)
+    if _NEXT_STATE_BY_STATE_AND_EVENT[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
+        return None
+    if sends_byes:
+        mark_byes_pending(dialog, EndReason(reason), store.wall)
+        dialog.flags |= BYE_PENDING_FLAGS
+    if store.rules.replicated:
+        dialog.flags |= dialog._inferred_end_flags(reason)
+    draft = mutable_copy(dialog.encoded_record)
+    if code:
+        put_u16(draft, END_STATUS_CODE_OFFSET, code)
+    mark_dialog_ended(draft, store, reason, store.wall_ms, dialog.cancelled)
+    return draft
+
+
+def _refresh_targets(dialog: Dialog, *targets: tuple[bytes, bytes]) -> bool:
+    before = dialog.encoded_record
+    for party, target in zip((dialog.sender(), dialog.recipient()), targets, strict=True):
+        if target[0]:
+            party.contact, party.nat_address = target
+    return dialog.encoded_record != before
+
+
+def _apply_rewritten_uris(dialog: Dialog, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytearray | None:
+    record = copy_with_rewritten_uris(dialog.encoded_record, contact, from_uri, to_uri)
+    return None if record is dialog.encoded_record else mutable_copy(record)
+
+
+def _extend_setup_deadline(dialog: Dialog) -> bool:
+    dialog.next_check_at = dialog.store.wall + dialog.store.rules.setup_timeout_s
+    return dialog.state <= STATE_EARLY
+
+
+def _apply_optional_field(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
+    return mutable_copy_with_optional_field(dialog.encoded_record, len(dialog.encoded_record), name, value)
+
+
+def _add_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
+    record = dialog.encoded_record
+    if read_state(record) == STATE_DELETED or count_profiles(record) >= MAX_PROFILES_PER_DIALOG:
+        return None
+    return None if is_in_dialog_profile(record, name, value) else copy_dialog_with_profile_added(record, name, value)
+
+
+def _remove_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
+    kept = [profile for profile in dialog.profiles() if profile != (name, value)]
+    draft = bytearray(replace_dialog_field(dialog.encoded_record, PROFILES_INDEX, encode_pairs(kept)))
+    draft[PROFILE_COUNT_OFFSET] = len(kept)
+    return None if draft == dialog.encoded_record else draft

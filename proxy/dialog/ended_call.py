@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import cython
 
+from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-    decode_clock_step,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
 from proxy.dialog.fields import read_optional_field_value
+from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -20,7 +21,6 @@ from proxy.dialog.layout import (
     ENDED_MS_OFFSET,
     FLAG_ACK_MISSING,
     FLAG_CALLER_ANONYMOUS,
-    FLAG_CALLER_AUTHENTICATED,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
@@ -30,23 +30,19 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.record import read_dialog_string
 from proxy.dialog.states import EndReason
+from proxy.dialog.view import DialogView
 from proxy.limits import causes
-from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import append_cause, encode_event
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 _HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
-_MAX_EVENT_TEXT_BYTES = MAX_BYTES_PER_TEXT_FIELD
 STATUS_OK = 200
 # optional field of a failed call: the Reason and Warning headers of the response
 FAILURE_DETAILS_FIELD = b"details"
 EMPTY_BYTES = b""
-COLON = ord(":")
-SEMICOLON = ord(";")
-_QUESTION_MARK = ord("?")
-_MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 _CAUSE_BY_END_REASON = {
     int(EndReason.LIFETIME_TIMEOUT): causes.MAX_DURATION,
     int(EndReason.PING_TIMEOUT): causes.PARTY_LOST,
@@ -57,11 +53,11 @@ _AUDIO_OVERDUE_MS = 2_000
 _MEDIA_STATISTICS_WAIT_S = 15
 
 
-def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
+def encode_call_event(call: DialogView, node: int) -> bytes:
     """Return the serialized call history event for an ended call's dialog record. An anonymous
     caller is listed under its authenticated account.
     """
-    p, key_bytes = encoded_dialog, key
+    p = encoded_dialog = call.encoded_record
     is_answered = get_u64(p, ANSWERED_MS_OFFSET) > 0
     is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
     account = read_optional_field_value(encoded_dialog, b"account")
@@ -69,7 +65,7 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
         account if is_anonymous else extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
         extract_user_at_host(read_dialog_string(encoded_dialog, TO_URI_INDEX)),
         read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX),
-        key_bytes[: _index_of(key_bytes, 0, len(key), 0)],
+        call.call_id,
         EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"refuser"),
         EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase"),
         read_optional_field_value(encoded_dialog, b"gateways"),
@@ -87,9 +83,9 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
     return append_cause(event, read_failure_cause(encoded_dialog))
 
 
-def awaits_media_statistics(encoded_dialog: bytes, now: int) -> bool:
+def awaits_media_statistics(call: DialogView, now: int) -> bool:
     """Return True while an ended call's cause may still change, because its media relay has not reported yet."""
-    p = encoded_dialog
+    p = call.encoded_record
     if not get_u32(p, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY or not get_u64(p, ANSWERED_MS_OFFSET):
         return False
     return now < get_u64(p, ENDED_MS_OFFSET) // 1000 + _MEDIA_STATISTICS_WAIT_S
@@ -117,66 +113,4 @@ def read_failure_cause(encoded_dialog: bytes) -> bytes:
 
 def build_call_history_entry(record: DialogRecord) -> HistoryEvent:
     """Return the entry for the call history that describes the call in the dialog record `record`."""
-    return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
-
-
-def read_time_without_clock_jumps_ms(encoded_dialog: bytes, timestamp_offset: int, clock_jump_field: bytes) -> int:
-    """Read the wall clock time in ms at `timestamp_offset` of a dialog record, and subtract how far
-    the system clock had been adjusted by then. The difference of two such times is a true duration.
-
-    `clock_jump_field` is the optional field that stores the adjustment (clock_steps.py).
-    """
-    step, wall_ms = (
-        read_optional_field_value(encoded_dialog, clock_jump_field),
-        get_u64(encoded_dialog, timestamp_offset),
-    )
-    if len(step) < 8:
-        return wall_ms
-    step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
-    return wall_ms - step_ms if -_MAX_CLOCK_STEP_MS < step_ms < _MAX_CLOCK_STEP_MS else wall_ms
-
-
-def read_caller_account(encoded_dialog: bytes) -> bytes:
-    """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
-    account = read_optional_field_value(encoded_dialog, b"account")
-    if account or not get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
-        return account
-    return extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX))
-
-
-def caller_account(record: DialogRecord) -> bytes:
-    """Return the caller's authenticated user@domain from a decoded record, or empty bytes."""
-    if record.caller_account or not record.flags & FLAG_CALLER_AUTHENTICATED:
-        return record.caller_account
-    return extract_user_at_host(record.from_uri)
-
-
-def extract_user_at_host(uri: bytes) -> bytes:
-    """Return the user@host part of a URI."""
-    p = uri
-    offset = _find_start_of_user_at_host(p, len(uri))
-    return p[offset : min(_find_end_of_user_at_host(p, offset, len(uri)), offset + _MAX_EVENT_TEXT_BYTES)]
-
-
-def _index_of(data: bytes, offset: int, end: int, byte: int) -> int:
-    """Return the index of `byte` in `data[offset:end]`, or `end` if it is absent."""
-    while offset < end and data[offset] != byte:
-        offset += 1
-    return offset
-
-
-def _find_start_of_user_at_host(data: bytes, end: int) -> int:
-    """Return the offset at which user@host starts in a URI."""
-    offset = _index_of(data, 0, end, COLON)
-    return offset + 1 if offset < end else 0
-
-
-def _find_end_of_user_at_host(data: bytes, offset: int, end: int) -> int:
-    """Return the offset at which user@host ends, before any port, parameters or headers."""
-    host_end = offset
-    while host_end < end and data[host_end] != SEMICOLON and data[host_end] != _QUESTION_MARK:
-        host_end += 1
-    port_start = host_end
-    while port_start > offset and 48 <= data[port_start - 1] <= 57:
-        port_start -= 1
-    return port_start - 1 if port_start > offset and data[port_start - 1] == COLON else host_end
+    return HistoryEvent.decode(encode_call_event(DialogView(record.key, encode_dialog_record(record)), 0))

@@ -1,26 +1,20 @@
-"""Accessors for the fixed fields of a well-formed, encoded dialog record. Other packages use no byte offsets."""
+"""Accessors for the fixed fields of a well-formed, encoded dialog record. Scans use them instead of a view."""
 
 from __future__ import annotations
 
 import cython
 
+from proxy.dialog.clock_steps import decode_clock_step
+from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
     DIALOG_ID_EPOCH_OFFSET,
     DIALOG_ID_NODE_OFFSET,
     DIALOG_ID_OFFSET,
-    END_REASON_OFFSET,
-    ENDED_MS_OFFSET,
-    FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
-    INVITE_CSEQ_OFFSET,
-    LEG_ANSWERED_MS_OFFSET,
     LEG_COUNT_OFFSET,
     LEG_HEADER_BYTES,
-    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
-    LEG_STATE_OFFSET,
-    LIFETIME_S_OFFSET,
     NEXT_TIMER_CHECK_AT_S_OFFSET,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
@@ -30,6 +24,9 @@ from proxy.dialog.layout import (
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
+
+
+_MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 
 
 def read_state(record: bytes) -> int:
@@ -47,11 +44,6 @@ def count_profiles(record: bytes) -> int:
     return record[PROFILE_COUNT_OFFSET]
 
 
-def read_flags(record: bytes) -> int:
-    """Return all `FLAG_…` bits of the call."""
-    return get_u32(record, FLAGS_OFFSET)
-
-
 def read_created_ms(record: bytes) -> int:
     """Return the Unix time of the INVITE."""
     return get_u64(record, CREATED_MS_OFFSET)
@@ -62,24 +54,9 @@ def read_answered_ms(record: bytes) -> int:
     return get_u64(record, ANSWERED_MS_OFFSET)
 
 
-def read_ended_ms(record: bytes) -> int:
-    """Return the Unix time of the call's end; 0 while it lasts."""
-    return get_u64(record, ENDED_MS_OFFSET)
-
-
 def read_next_check_s(record: bytes) -> int:
     """Return the Unix time at which the call's next timer is due."""
     return get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET)
-
-
-def read_invite_cseq(record: bytes) -> int:
-    """Return the CSeq number of the INVITE as received."""
-    return get_u32(record, INVITE_CSEQ_OFFSET)
-
-
-def read_end_reason(record: bytes) -> int:
-    """Return the call's `EndReason` as a number."""
-    return get_u16(record, END_REASON_OFFSET)
 
 
 def read_owner_node(record: bytes) -> int:
@@ -90,21 +67,6 @@ def read_owner_node(record: bytes) -> int:
 def read_creator_node(record: bytes) -> int:
     """Return the node on which the call began."""
     return get_u16(record, DIALOG_ID_NODE_OFFSET)
-
-
-def read_leg_state(record: bytes, leg: int) -> int:
-    """Return a callee leg's `DialogState` as a number."""
-    return record[leg + LEG_STATE_OFFSET]
-
-
-def read_leg_answered_ms(record: bytes, leg: int) -> int:
-    """Return the Unix time at which a callee answered; 0 if it has not."""
-    return get_u64(record, leg + LEG_ANSWERED_MS_OFFSET)
-
-
-def read_own_cseq_to_callee(record: bytes, leg: int) -> int:
-    """Return the last CSeq number that this server chose towards a callee; 0 if none."""
-    return get_u32(record, leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET)
 
 
 def format_cdr_dialog_id(record: bytes) -> str:
@@ -123,22 +85,22 @@ def has_flag(record: bytes, flags: int) -> bool:
     return get_u32(record, FLAGS_OFFSET) & flags != 0
 
 
-def has_bridge_state(record: bytes) -> bool:
-    """Return True if the record has state for a bridged, transferred or parked call."""
-    return get_u32(record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
-
-
-def set_flags(draft: bytearray, flags: int) -> None:
-    """Set `FLAG_…` bits in a copy of a record."""
-    put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | flags)
-
-
 def clear_flags(draft: bytearray, flags: int) -> None:
     """Clear `FLAG_…` bits in a copy of a record."""
     put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) & ~flags)
 
 
-def set_lifetime(draft: bytearray, lifetime_s: int) -> None:
-    """Set the call's maximum duration in a copy of a record; 0 keeps the current one."""
-    if lifetime_s:
-        put_u32(draft, LIFETIME_S_OFFSET, lifetime_s)
+def read_time_without_clock_jumps_ms(encoded_dialog: bytes, timestamp_offset: int, clock_jump_field: bytes) -> int:
+    """Read the wall clock time in ms at `timestamp_offset` of a dialog record, and subtract how far
+    the system clock had been adjusted by then. The difference of two such times is a true duration.
+
+    `clock_jump_field` is the optional field that stores the adjustment (clock_steps.py).
+    """
+    step, wall_ms = (
+        read_optional_field_value(encoded_dialog, clock_jump_field),
+        get_u64(encoded_dialog, timestamp_offset),
+    )
+    if len(step) < 8:
+        return wall_ms
+    step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
+    return wall_ms - step_ms if -_MAX_CLOCK_STEP_MS < step_ms < _MAX_CLOCK_STEP_MS else wall_ms

@@ -7,15 +7,14 @@ from __future__ import annotations
 
 from proxy.dialog import layout
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
+from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.outage import Outage
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import Party
 
 _ACK_OVERDUE_MS = 1_000  # a single lost packet is not worth a write
-_CALLER_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_REINVITE_PING_CALLER
-_CALLEE_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLEE | layout.FLAG_REINVITE_PING_CALLEE
 
 
 def _read_answer_ms(record: bytes) -> int:
@@ -26,11 +25,11 @@ def _ms_since_answer(dialog: Dialog) -> int:
     return max(dialog.store.wall_ms - dialog.store.clock_step_ms() - _read_answer_ms(dialog.encoded_record), 0)
 
 
-def is_witness(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) -> bool:
+def is_witness(party: Party) -> bool:
     """Return True if a party's responses decide how long a call is billed: its gateway, or a phone after an outage."""
-    if record.is_gateway(leg, True) or record.is_gateway(leg, False):
-        return record.is_billing_gateway(leg, is_caller)
-    return outage.is_unverified(record)
+    if party.is_gateway() or party.other.is_gateway():
+        return party.is_billing_gateway()
+    return Outage(party.dialog.store.table).is_unverified(party.dialog)
 
 
 def store_last_seen(dialog: Dialog) -> None:
@@ -44,15 +43,16 @@ def on_answer_retransmitted(dialog: Dialog) -> None:
         store_last_seen(dialog)
 
 
-def move_end_to_last_seen(record: DialogRecord, leg: Leg, is_caller: bool, outage: Outage) -> None:
+def move_end_to_last_seen(witness: Party) -> None:
     """Mark a call's end as inferred, and move it back to the gateway's last sign of life.
 
     Without pings the end stays, because a caller could otherwise erase a whole call with a BYE that bypasses us. But a
     call that ended during an outage ends when that began.
     """
+    record, outage = witness.dialog, Outage(witness.dialog.store.table)
     record.flags |= layout.FLAG_END_INFERRED_FROM_TIMEOUT
-    if outage.is_unverified(record) or record.flags & (_CALLER_PING_FLAGS if is_caller else _CALLEE_PING_FLAGS):
-        encoded = encode_dialog_record(record)
+    if outage.is_unverified(record) or record.flags & (CALLER_PING_FLAGS if witness.is_caller else CALLEE_PING_FLAGS):
+        encoded = record.encoded_record
         end_ms = read_time_without_clock_jumps_ms(encoded, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
         unseen_ms = end_ms - _read_answer_ms(encoded) - outage.seen_after_answer_ms(record)
-        record.ended_ms = leg.ended_at_ms = record.ended_ms - max(unseen_ms, 0)
+        record.ended_ms = witness.ended_at_ms = record.ended_ms - max(unseen_ms, 0)

@@ -18,3 +18,5 @@ cpdef bytes caller_nat_address(Message request, Address source)
 cpdef bytes sender_nat_address(bytes contact, Message request, Address source)
 @cython.locals(first_octet=bytes, rest=bytes, second_octet=bytes)
 cpdef bint is_private_address(bytes host) except -1
+@cython.locals(p="const unsigned char *", end=Py_ssize_t, i=Py_ssize_t)
+cpdef bytes host_of(bytes address)

@@ -110,3 +110,17 @@ def is_private_address(host: bytes) -> bool:
     if first_octet == b"172":
         return second_octet.isdigit() and 16 <= int(second_octet) < 32
     return first_octet == b"100" and second_octet.isdigit() and 64 <= int(second_octet) < 128
+
+
+def host_of(address: bytes) -> bytes:
+    """Return the IP address in `host:port;parameters`, without the brackets of IPv6."""
+    p = address
+    end = 0
+    for i in range(len(address)):
+        if p[i] == ord(";"):
+            break
+        if p[i] == ord(":"):
+            end = i
+    if end <= 0:
+        return b""
+    return p[1 : end - 1] if p[0] == ord("[") and end > 1 else p[:end]

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog.decoded import DialogRecord, decode_numbers
+from proxy.dialog.decoded import decode_numbers
+from proxy.dialog.view import DialogView
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
@@ -74,11 +75,13 @@ class Outage:
         """Set `lost_setups_before_ms`."""
         self._arena.put_u64(_LOST_SETUPS_OFFSET, created_before_ms)
 
-    def is_unverified(self, call: DialogRecord) -> bool:
+    def is_unverified(self, call: DialogView) -> bool:
         """Return True if a call began before the outage and has shown no sign of life since."""
-        seen_at = max(call.created_ms, call.answered_ms + self.seen_after_answer_ms(call))
+        if call.created_ms + _MIN_OUTAGE_MS > self.end_ms:
+            return False
+        seen_at = call.answered_ms + self.seen_after_answer_ms(call)
         return seen_at + _MIN_OUTAGE_MS <= self.end_ms
 
-    def seen_after_answer_ms(self, call: DialogRecord) -> int:
+    def seen_after_answer_ms(self, call: DialogView) -> int:
         """Return for how long a call is known to have been up: until its last ping, or until an outage began."""
         return max(decode_numbers(call.last_seen, 1)[0], self._arena.u64(_START_OFFSET) - call.answered_ms)

@@ -66,10 +66,10 @@ class DialogReplicationTimestamps:
         until_ms: int = self._dialog_table_memory.u64(_REPLICATED_UNTIL_MS_OFFSET)
         return until_ms
 
-    def is_call_known_to_peers(self, encoded_dialog: bytes) -> bool:
+    def is_call_known_to_peers(self, created_ms: int) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) < synced_at + _OUTAGE_DETECTION_DELAY_MS
+        return created_ms < synced_at + _OUTAGE_DETECTION_DELAY_MS
 
     def may_peer_consider_call_ringing(self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings) -> bool:
         """Return True if a call has failed on this node, but a cluster peer may still record it as ringing.

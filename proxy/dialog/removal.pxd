@@ -2,6 +2,7 @@ cimport cython
 
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.store cimport dialog_record_version
+from proxy.dialog.view cimport DialogView
 from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
 
 cdef int ENDED_MS_OFFSET, FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED
@@ -12,7 +13,7 @@ cdef unsigned long long WRITE_FAILED_SENTINEL
 
 @cython.locals(p="const unsigned char *", ended_at="long long", flags="unsigned int")
 cpdef bint is_dialog_removable(
-    bytes encoded_dialog, long long now, long long delete_delay_s
+    DialogView call, long long now, long long delete_delay_s
 ) except -1
 @cython.locals(finalized=list, dialog=Dialog)
 cpdef list finalize_ended_dialogs(list dialogs)

@@ -6,13 +6,13 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.deadlines import (
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.intervals import (
     BRIDGED_CALL_HANGUP_WAIT_S,
     BYE_RESPONSE_TIMEOUT_S,
     DIALOG_ABANDONED_AFTER_S,
     MEDIA_RELEASE_TIMEOUT_S,
 )
-from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     BYE_PENDING_FLAGS,
     ENDED_MS_OFFSET,
@@ -26,6 +26,7 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
+from proxy.dialog.view import DialogView
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
@@ -33,9 +34,9 @@ if not cython.compiled:
 STATE_DELETED = int(DialogState.DELETED)
 
 
-def is_dialog_removable(encoded_dialog: bytes, now: int, delete_delay_s: int) -> bool:
+def is_dialog_removable(call: DialogView, now: int, delete_delay_s: int) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
-    p = encoded_dialog
+    p = call.encoded_record
     if p[STATE_OFFSET] != STATE_DELETED:
         return False
     ended_at, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
@@ -58,7 +59,7 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
     """
     finalized = []
     for dialog in dialogs:
-        if dialog.store.is_owned_by_this_node(dialog.encoded_record) and _finalize_dialog(dialog):
+        if dialog.is_owned() and _finalize_dialog(dialog):
             finalized.append(dialog)
     return finalized
 

@@ -43,8 +43,8 @@ from zlib import crc32
 import cython
 
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
+from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,

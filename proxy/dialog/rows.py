@@ -20,8 +20,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from proxy.dialog import layout
+from proxy.dialog.deadlines import confirm_dialog_without_ack, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import copy_with_optional_field
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.opensips_fields import (
     OPENSIPS_INTERNAL_VARIABLES,
     OPENSIPS_SDP_VARIABLE_NAMES,
@@ -36,6 +38,7 @@ from proxy.dialog.opensips_fields import (
 )
 from proxy.dialog.record_checks import NAME_VALUE_LENGTH_PREFIX_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.sip.socket_names import convert_from_opensips_socket_name, to_opensips_socket
@@ -437,3 +440,12 @@ def _int_from_column(value: Any, maximum: int = _U32_MAX) -> int:
 def _uri_from_column(value: Any) -> bytes:
     uri = _bytes_from_column(value)
     return uri[1:].partition(b">")[0] if uri.startswith(b"<") else uri
+
+
+def resume_timers(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> DialogRecord:
+    """Return a call that was loaded from its row with its next deadline."""
+    call = DialogView(record.key, encode_dialog_record(record))
+    confirm_dialog_without_ack(call)  # the ACK reaches the callee before it reaches the database
+    if call.state > DialogState.EARLY:
+        call.next_check_at = next_dialog_timer_deadline(call, now, intervals)
+    return call.record()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.deadlines import DialogTimerSettings
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.layout import FLAGS_BY_OPENSIPS_LETTER
 
 

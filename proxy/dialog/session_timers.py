@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import is_party_still_in_call
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.view import DialogView, Party
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 _IS_CALLER_BY_PARTY_NAME: Final = {b"caller": True, b"callee": False}
@@ -74,25 +73,31 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
     )
 
 
-def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
+def active_session_timers(record: DialogView) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
-    timers = decode_session_timers(record.session_timer_state) if record.session_timer_state else {}
-    return {party: timer for party, timer in timers.items() if is_party_still_in_call(record, party)}
+    if not record.session_timer_state:
+        return {}
+    timers, bridge = decode_session_timers(record.session_timer_state), record.bridge
+    if bridge is not None:
+        timers.pop(bool(bridge.has_caller_left), None)
+    return timers
 
 
-def restart_session_timer(record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0) -> bool:
-    """Restart a leg's session timer in the dialog record when this server sends a refresh.
+def session_timer_of(party: Party) -> SessionTimer | None:
+    """Return the session timer between a party and this server, or None."""
+    return active_session_timers(party.dialog).get(party.is_caller)
 
-    The leg is the caller's if `to_caller` is True, and otherwise the callee's. Return False if that
-    leg has no session timer.
+
+def restart_session_timer(party: Party, now: int, retry_after_s: int = 0) -> bool:
+    """Restart a party's session timer when this server sends a refresh. Return False if it has none.
 
     To retry after glare, pass `retry_after_s`. The next refresh is then due in that many seconds.
     """
-    timers = decode_session_timers(record.session_timer_state)
-    timer = timers.get(to_caller)
+    timers = decode_session_timers(party.dialog.session_timer_state)
+    timer = timers.get(party.is_caller)
     if timer is None:
         return False
     refreshed_at = now + retry_after_s - timer.interval_s // 2 if retry_after_s else now
-    timers[to_caller] = timer._replace(refreshed_at=refreshed_at)
-    record.session_timer_state = encode_session_timers(timers)
+    timers[party.is_caller] = timer._replace(refreshed_at=refreshed_at)
+    party.dialog.session_timer_state = encode_session_timers(timers)
     return True

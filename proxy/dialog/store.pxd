@@ -35,6 +35,7 @@ cdef class DialogStore:
     cdef readonly SharedClusterState cluster
     cdef public object on_dialog_state_change, on_unmatched_ack_or_bye
     cdef double monotonic_time_s
+    cdef bint has_lock_timed_out
     cdef readonly long long wall, wall_ms
     cdef unsigned long long next_dialog_id, reserved_dialog_ids_end
     cdef readonly object commit_retry_queue, changes_awaiting_replication
@@ -49,7 +50,6 @@ cdef class DialogStore:
     cpdef tuple read_record(self, bytes key)
     @cython.locals(tag=bytes, p="const unsigned char *", owner="unsigned int")
     cpdef bint is_owned_by_this_node(self, bytes encoded_dialog) except *
-    cpdef unsigned long long sharing_tag_epoch(self, bytes encoded_dialog) except? 0
     @cython.locals(p="unsigned char *")
     cpdef bytes encode_with_new_version(
         self, bytearray mutable_record, unsigned long long previous_version

@@ -9,7 +9,7 @@ from typing import Any
 import cython
 
 from proxy.dialog.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
-from proxy.dialog.deadlines import ANYCAST_TAKEOVER_DELAY_S, DIALOG_ABANDONED_AFTER_S
+from proxy.dialog.intervals import ANYCAST_TAKEOVER_DELAY_S, DIALOG_ABANDONED_AFTER_S
 from proxy.dialog.layout import (
     CLEANUP_PENDING_FLAGS,
     DIALOG_ID_NODE_OFFSET,
@@ -51,7 +51,7 @@ if not cython.compiled:
 
 _DIALOG_ID_BLOCK_SIZE = DIALOG_IDS_PER_BLOCK
 _COMMIT_RETRY_INTERVAL_S = 0.25
-COMMIT_RETRY_BATCH_SIZE = 1_000  # changes waiting for replication that are retried per round
+COMMIT_RETRY_BATCH_SIZE = 1_000  # per round and queue
 # maximum queued retries per process; the oldest are dropped first
 MAX_QUEUED_COMMIT_RETRIES = 10_000
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
@@ -94,6 +94,7 @@ class DialogStore:
         self.commit_retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
         self.changes_awaiting_replication: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
         self.next_commit_retry_at = 0.0
+        self.has_lock_timed_out = False
 
     def set_time(self, wall_ms: int, monotonic: float = 0.0) -> None:
         """Set the current time, once per event loop iteration. `monotonic` may be omitted by a
@@ -161,18 +162,6 @@ class DialogStore:
         if self.cluster.is_this_node_responsible_for_record(tag, owner):
             return True
         return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(tag)
-
-    def sharing_tag_epoch(self, encoded_dialog: bytes) -> int:
-        """Return the epoch of a dialog's sharing tag (its high availability group).
-
-        The epoch is a number that changes whenever another node becomes active for the tag.
-        Comparing two epochs therefore reveals a failover. Without a cluster the result is 0.
-        """
-        return (
-            0
-            if self.cluster is None
-            else self.cluster.version_of_sharing_tag(read_dialog_string(encoded_dialog, SHARING_TAG_INDEX))
-        )
 
     def peer_replication_state(self) -> int:
         """Return the replication state of the cluster, which is `PEERS_IN_SYNC` if nothing is
@@ -266,18 +255,17 @@ class DialogStore:
     def retry_failed_commits(self, now: float) -> None:
         """Retry the dialog changes whose commit failed earlier.
 
-        Stop at the first commit that fails again, because each failure may mean a slow wait for a
-        lock.
+        Stop at the first lock timeout, because each one is a slow wait.
         """
         if now < self.next_commit_retry_at or not (self.commit_retry_queue or self.changes_awaiting_replication):
             return
         self.next_commit_retry_at = now + _COMMIT_RETRY_INTERVAL_S
         for _ in range(min(len(self.changes_awaiting_replication), COMMIT_RETRY_BATCH_SIZE)):
             self.changes_awaiting_replication.popleft()()
-        for _ in range(len(self.commit_retry_queue)):
-            queued_count = len(self.commit_retry_queue)
+        self.has_lock_timed_out = False
+        for _ in range(min(len(self.commit_retry_queue), COMMIT_RETRY_BATCH_SIZE)):
             self.commit_retry_queue.popleft()()
-            if len(self.commit_retry_queue) == queued_count:
+            if self.has_lock_timed_out:
                 return
 
     def remove_record(self, key: bytes, cas_token: int) -> bool:
@@ -293,8 +281,8 @@ class DialogStore:
 
     def count_commit_error(self, error: ShmError) -> None:
         """Increment the statistics counter for a dialog record write that has failed with `error`."""
-        timeout = isinstance(error, LockTimeout)
-        self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_UPDATES_LOST, 1)
+        self.has_lock_timed_out = isinstance(error, LockTimeout)
+        self.counters.add(LOCK_TIMEOUTS if self.has_lock_timed_out else DIALOG_UPDATES_LOST, 1)
 
 
 def dialog_record_version(encoded_dialog: bytes) -> int:

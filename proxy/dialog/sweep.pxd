@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.header cimport read_created_ms
 from proxy.dialog.outcome_certainty cimport is_answer_or_hang_up_inferred
 from proxy.dialog.record cimport is_record_well_formed
 from proxy.dialog.replica_merge cimport is_dialog_tombstone

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.deferred_messages import (
     MAX_DIALOG_TABLE_FILL_FRACTION,
     apply_deferred_message_to_dialog,
@@ -16,6 +15,7 @@ from proxy.dialog.deferred_messages import (
     is_deferred_message_record,
 )
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import read_created_ms
 from proxy.dialog.layout import (
     CLEANUP_PENDING_FLAGS,
     FLAG_CDR_WRITE_STARTED,
@@ -85,7 +85,7 @@ class DialogSweep:
 
     def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         """Handle an ended call whose record has been kept long enough; by default, remove the record."""
-        self.dialog_tracker.store.remove_ended_dialog(dialog.key, dialog.cas_token, dialog.encoded_record)
+        dialog.remove()
 
     def send_byes_and_release_media(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs and release its media relay. This is a hook for
@@ -230,7 +230,7 @@ class DialogSweep:
                 continue
             is_needed = version >= replicated_version and (
                 is_deferred_message_record(scanned_payload)
-                or self._peer_sync_times.is_call_known_to_peers(scanned_payload)
+                or self._peer_sync_times.is_call_known_to_peers(read_created_ms(scanned_payload))
             )
             payload, cas_token = store.read_record(key)
             if not (is_needed and has_capacity) and payload == scanned_payload and store.remove_record(key, cas_token):
@@ -273,6 +273,4 @@ def _needs_worker_to_send_requests(dialog: Dialog) -> bool:
     That is so if its termination was requested or a transfer is in progress.
     """
     flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
-    return bool(flags & FLAG_END_REQUESTED) or (
-        flags & FLAG_HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.encoded_record) is not None
-    )
+    return bool(flags & FLAG_END_REQUESTED) or (flags & FLAG_HAS_BRIDGE_STATE > 0 and dialog.transfer is not None)

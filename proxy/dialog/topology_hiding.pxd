@@ -1,16 +1,14 @@
 cimport cython
 
-from proxy.dialog.fields cimport read_optional_field_value
-from proxy.dialog.record cimport read_leg_field, read_dialog_string
+from proxy.dialog.view cimport DialogView, Party
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_value_by_name
-from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport (
     PARAM_CHARS, contains_text, find_text, slice_bytes, slice_equals, span_param,
 )
 from proxy.sip.headers cimport split_commas
 from proxy.sip.uri cimport parse_uri
 
-cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_ROUTES_INDEX
+cdef bytes _HIDING_FIELD
 
 
 @cython.final
@@ -24,8 +22,7 @@ cdef class TopologyHidingState:
 
 
 @cython.locals(hiding_field=bytes)
-cpdef TopologyHidingState read_hiding_state(bytes encoded_dialog, Py_ssize_t leg_offset)
-cpdef bytes _read_hiding_field(bytes encoded_dialog)
+cpdef TopologyHidingState read_hiding_state(Party party)
 @cython.locals(
     own_routes=bytes, flags=bytes, prefix=bytes, cseq_offset=bytes, shared_fields=bytes, space=int
 )
@@ -33,12 +30,11 @@ cdef TopologyHidingState _parse_hiding_state(
     bytes hiding_field, bytes tag, bytes to_caller, bytes to_callee
 )
 cpdef bint are_own_record_routes_stored(
-    bytes encoded_dialog, bytes tag, TopologyHidingState hiding_state
+    DialogView call, bytes tag, TopologyHidingState hiding_state
 ) except -1
-@cython.locals(pairs=dict, fields=dict)
-cpdef dict encode_topology_hiding_state(
-    bytes callee_tag, TopologyHidingState hiding_state, bytes call_id, bytes encoded_dialog
-)
+cpdef bint put_hiding_state(
+    DialogView call, bytes callee_tag, TopologyHidingState hiding_state, bytes call_id
+) except -1
 @cython.locals(route=bytes, hostport=bytes, user=bytes, user_suffix=bytes, end=int)
 cpdef bytes build_topology_hiding_contact(
     TopologyHidingState hiding_state, bytes direction, bytes contact, bytes call_info_param=*

@@ -13,17 +13,13 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.fields import read_optional_field_value
-from proxy.dialog.layout import CALLER_ROUTES_INDEX, LEG_OWN_CSEQ_TO_CALLER_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX
-from proxy.dialog.record import find_leg_offset, read_dialog_string, read_leg_field
+from proxy.dialog.view import DialogView, Party
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
 from proxy.sip.headers import split_commas
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import PARAM_CHARS, contains_text, find_text, slice_bytes, slice_equals, span_param
 
 FLAG_HAS_DIALOG_RECORD = b"t"  # flag: the call has a dialog record
@@ -36,6 +32,7 @@ _CSEQ_OFFSET_KEY_SUFFIX = b"\0"
 DIRECTION_TO_CALLER = b"1"
 DIRECTION_TO_CALLEE = b"2"
 HIDING_STATE_FIELD_COUNT = 5
+_HIDING_FIELD = b"hidden"  # has an entry per callee tag, and one with an empty name for all callees
 
 
 class TopologyHidingState:
@@ -94,38 +91,18 @@ class TopologyHidingState:
         return int((caller_offset if to_callee else callee_offset) or 0)
 
 
-def topology_hiding_state_of_leg(record: DialogRecord, callee_leg: Leg) -> TopologyHidingState | None:
-    """Return the topology hiding state of a callee leg, or None if hiding is not used."""
-    return _parse_hiding_state(record.topology_hiding, callee_leg.tag, record.caller.route_set, callee_leg.route_set)
-
-
-def read_hiding_state(encoded_dialog: bytes, leg_offset: int) -> TopologyHidingState | None:
-    """Return a leg's topology hiding state from an encoded record, or None if not used."""
-    hiding_field = _read_hiding_field(encoded_dialog)
+def read_hiding_state(party: Party) -> TopologyHidingState | None:
+    """Return the topology hiding state of a party's leg, or None if hiding is not used."""
+    hiding_field = party.dialog.get_optional_field(_HIDING_FIELD)
     if not hiding_field:
         return None
-    route_sets = (
-        read_dialog_string(encoded_dialog, CALLER_ROUTES_INDEX),
-        read_leg_field(encoded_dialog, leg_offset, LEG_ROUTES_INDEX),
-    )
-    return _parse_hiding_state(
-        hiding_field, read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX), route_sets[0], route_sets[1]
-    )
+    caller, callee = (party, party.other) if party.is_caller else (party.other, party)
+    return _parse_hiding_state(hiding_field, callee.callee_tag, caller.route_set, callee.route_set)
 
 
-def is_dialog_in_b2bua_mode(encoded_dialog: bytes) -> bool:
-    """Return True if an encoded dialog record is in B2BUA mode."""
-    return contains_text(
-        (find_value_by_name(_read_hiding_field(encoded_dialog), b"") or b"").partition(b" ")[0], FLAG_B2BUA
-    )
-
-
-def _read_hiding_field(encoded_dialog: bytes) -> bytes:
-    """Return the serialized topology hiding state from the encoded dialog record.
-
-    It consists of encoded (callee tag, value) pairs. An empty tag applies to all callees.
-    """
-    return read_optional_field_value(encoded_dialog, b"hidden")
+def is_dialog_in_b2bua_mode(call: DialogView) -> bool:
+    """Return True if a call is in B2BUA mode."""
+    return contains_text(call.get_entry(_HIDING_FIELD, b"").partition(b" ")[0], FLAG_B2BUA)
 
 
 def _parse_hiding_state(
@@ -156,55 +133,37 @@ def topology_hiding_state_after_transfer(hiding_state: TopologyHidingState) -> T
     )
 
 
-def are_own_record_routes_stored(encoded_dialog: bytes, tag: bytes, hiding_state: TopologyHidingState) -> bool:
+def are_own_record_routes_stored(call: DialogView, tag: bytes, hiding_state: TopologyHidingState) -> bool:
     """Return True if the dialog record already has `hiding_state.server_routes` for the callee with the To tag `tag`.
 
     These routes are this server's own Record-Route entries, which topology hiding removes from
     messages.
     """
-    return find_value_by_name(_read_hiding_field(encoded_dialog), tag) == hiding_state.server_routes
+    return call.get_entry(_HIDING_FIELD, tag) == hiding_state.server_routes
 
 
-def encode_topology_hiding_state(
-    callee_tag: bytes, hiding_state: TopologyHidingState, call_id: bytes, encoded_dialog: bytes
-) -> dict[bytes, bytes]:
-    """Return the named fields to add to the dialog record to store a callee's topology hiding state.
-
-    `callee_tag` is the callee's To tag. `call_id` is the masked Call-ID that the callee sees, or
-    empty if there is none to store. The result is empty if the record already has the state for
-    this callee.
-    """
-    if are_own_record_routes_stored(encoded_dialog, callee_tag, hiding_state):
-        return {}
-    pairs = {name: value for name, value in decode_pairs(_read_hiding_field(encoded_dialog))}  # noqa: C416
+def put_hiding_state(call: DialogView, callee_tag: bytes, hiding_state: TopologyHidingState, call_id: bytes) -> bool:
+    """Record a callee's topology hiding state, and the masked `call_id` if any. Return False if it was known."""
+    pairs = dict(decode_pairs(call.get_optional_field(_HIDING_FIELD)))
     # drop untracked early dialogs so that they cannot fill the record
     if len(pairs) > 2 * MAX_DIALOG_LEGS:
         for name in list(pairs):
-            if find_leg_offset(encoded_dialog, name.removesuffix(_CSEQ_OFFSET_KEY_SUFFIX)) < 0:
+            if call.find_party(name.removesuffix(_CSEQ_OFFSET_KEY_SUFFIX)) is None:
                 del pairs[name]
-    pairs[b""], pairs[callee_tag] = (
-        hiding_state.flags + b" " + hiding_state.call_id_prefix,
-        hiding_state.server_routes,
-    )
-    fields = {b"hidden": encode_pairs([*pairs.items()])}
+    pairs[b""], pairs[callee_tag] = hiding_state.flags + b" " + hiding_state.call_id_prefix, hiding_state.server_routes
     if call_id:
-        fields[b"call_id"] = call_id
-    return fields
+        call.callee_call_id = call_id
+    return call.put_optional_field(_HIDING_FIELD, encode_pairs([*pairs.items()]))
 
 
-def build_fields_for_cseq_renumbering(encoded_dialog: bytes, leg_offset: int, first_cseq: int) -> dict[bytes, bytes]:
-    """Return the dialog record fields that store a callee's CSeq offset. B2BUA mode subtracts this
-    number from the CSeq of each request that the callee sends.
+def put_callee_cseq_offset(caller: Party, first_cseq: int) -> bool:
+    """Record what B2BUA mode subtracts from the CSeq of each request to the caller. Return False if it was known.
 
     The offset makes the callee's first request, with CSeq `first_cseq`, reach the caller as CSeq 1.
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
-    pairs = dict(decode_pairs(_read_hiding_field(encoded_dialog)))
-    offset_key = read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) + _CSEQ_OFFSET_KEY_SUFFIX
-    if offset_key in pairs:
-        return {}
-    is_first = get_u32(encoded_dialog, leg_offset + LEG_OWN_CSEQ_TO_CALLER_OFFSET) == 0
-    return {b"hidden": encode_pairs([*pairs.items(), (offset_key, b"/%d" % (first_cseq - 1 if is_first else 0))])}
+    name, offset = caller.callee_tag + _CSEQ_OFFSET_KEY_SUFFIX, b"/%d" % (0 if caller.own_cseq else first_cseq - 1)
+    return not caller.dialog.get_entry(_HIDING_FIELD, name) and caller.dialog.put_entry(_HIDING_FIELD, name, offset)
 
 
 def build_topology_hiding_contact(

@@ -1,14 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog, make_dialog
-from proxy.dialog.record cimport (
-    new_dialog_record,
-    read_dialog_id,
-    format_dialog_id,
-    find_leg_offset,
-    is_record_well_formed,
-    dialog_key,
-)
+from proxy.dialog.record cimport new_dialog_record, read_dialog_id, format_dialog_id, is_record_well_formed, dialog_key
 from proxy.dialog.route_set cimport extract_route_set_to_caller, remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.transitions cimport extract_sdp_to_store
@@ -64,7 +57,7 @@ cdef class DialogTracker:
         unsigned int flags, unsigned int lifetime, bytes source, bytes nat_address,
         bytes sharing_tag, bytes extensions,
     )
-    @cython.locals(key=bytes, leg=Py_ssize_t, dialog=Dialog)
+    @cython.locals(key=bytes, dialog=Dialog)
     cdef Dialog _match_leg(self, Message message, bytes caller_tag, bytes callee_tag,
         bint from_caller,
                         bytes dialog_id)

@@ -15,6 +15,7 @@ from typing import Any
 
 import cython
 
+from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_START_FIELD, encode_clock_step
 from proxy.dialog.deferred_messages import (
     MessageAwaitingDialog,
@@ -41,7 +42,6 @@ from proxy.dialog.layout import (
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import (
     dialog_key,
-    find_leg_offset,
     format_dialog_id,
     is_record_well_formed,
     new_dialog_record,
@@ -51,6 +51,7 @@ from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import extract_sdp_to_store
+from proxy.dialog.view import Party
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
@@ -209,6 +210,16 @@ class DialogTracker:
         payload, cas_token = self.store.read_record(key)
         return None if payload is None else make_dialog(self.store, key, payload, cas_token)
 
+    def find_party(self, reference: CallPartyReference) -> Party | None:
+        """Return a party in the current state of its call; None if the call or the leg is gone."""
+        dialog = self.get_dialog(reference.dialog_key)
+        return None if dialog is None else dialog.find_party(reference.callee_tag, reference.is_caller)
+
+    def find_party_by_tags(self, call_id: bytes, tag: bytes, other_tag: bytes) -> Party | None:
+        """Return the party whose own tag is `tag`, as in the to-tag of a Replaces header; None if there is none."""
+        as_callee = self.find_party(CallPartyReference(dialog_key(call_id, other_tag), b"", tag, False))
+        return as_callee or self.find_party(CallPartyReference(dialog_key(call_id, tag), b"", other_tag, True))
+
     def delete_record_if_corrupt(self, key: bytes) -> bool:
         """Delete the record under a key if it is corrupt; return True if it was deleted."""
         payload, cas_token = self.store.table.read_with_cas_token(key)
@@ -292,14 +303,7 @@ class DialogTracker:
         dialog = self.get_dialog(key)
         if dialog_id and (dialog is None or dialog.did != dialog_id):
             dialog = self.get_dialog(key + b"\0" + dialog_id)
-        if dialog is None:
-            return None
-        leg = find_leg_offset(dialog.encoded_record, callee_tag)
-        if leg < 0:
-            return None
-        dialog.callee_leg_offset = leg
-        dialog.from_caller = from_caller
-        return dialog
+        return dialog if dialog is not None and dialog.select_sender(callee_tag, from_caller) else None
 
     def _move_ended_dialog_to_new_key(self, key: bytes, encoded_dialog: bytes, cas_token: int) -> bool:
         """Move an ended dialog to another table key, so that a retried INVITE can use its key.

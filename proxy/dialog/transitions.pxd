@@ -10,6 +10,7 @@ from proxy.dialog.route_set cimport (
     has_contact_uri, extract_route_set_to_callee, remote_target,
 )
 from proxy.dialog.store cimport DialogStore
+from proxy.dialog.view cimport DialogView
 from proxy.shm.packed cimport (
     mutable_copy, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
@@ -27,7 +28,7 @@ cdef int CALLER_CONTACT_INDEX, RECORD_HEADER_BYTES, LEG_HEADER_BYTES
 cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET
 cdef int LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN, LEG_ROUTES_INDEX, LEG_STATE_OFFSET
-cdef int LEG_NAT_ADDRESS_INDEX, CALLER_NAT_ADDRESS_INDEX, LEG_DESTINATION_INDEX, LEG_SOCKET_INDEX
+cdef int LEG_NAT_ADDRESS_INDEX, LEG_DESTINATION_INDEX, LEG_SOCKET_INDEX
 cdef int LEG_TAG_INDEX
 cdef unsigned int FLAG_CANCEL_CROSSED_2XX, FLAG_CANCELLED, CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED
 cdef unsigned int FLAG_CDR_WRITE_STARTED
@@ -101,9 +102,6 @@ cpdef bytes mark_leg_answered_without_2xx(
 cpdef mark_dialog_ended(
     bytearray mutable_record, DialogStore store, int reason, unsigned long long ended_ms,
     bint is_cancelled
-)
-cpdef bytes replace_remote_target(
-    bytes record, Py_ssize_t leg_offset, bint is_caller, bytes contact, bytes nat_address
 )
 @cython.locals(field=int, value=bytes)
 cpdef bytes copy_with_rewritten_uris(

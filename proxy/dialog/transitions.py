@@ -8,18 +8,11 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_system_clock_jump_ms
-from proxy.dialog.deadlines import (
-    ACK_TIMEOUT_S,
-    BYE_RECHECK_INTERVAL_S,
-    FLAGS_NEEDING_CHECK_BEFORE_EXPIRY,
-    OPTIONS_PING_FLAGS,
-    next_dialog_timer_deadline,
-)
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.deadlines import FLAGS_NEEDING_CHECK_BEFORE_EXPIRY, OPTIONS_PING_FLAGS, next_dialog_timer_deadline
+from proxy.dialog.intervals import ACK_TIMEOUT_S, BYE_RECHECK_INTERVAL_S
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CALLER_CONTACT_INDEX,
-    CALLER_NAT_ADDRESS_INDEX,
     CLEANUP_PENDING_FLAGS,
     END_REASON_OFFSET,
     END_STATUS_CODE_OFFSET,
@@ -77,6 +70,7 @@ from proxy.dialog.record import (
 from proxy.dialog.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore
+from proxy.dialog.view import DialogView
 from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_URI_BYTES
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
@@ -313,7 +307,7 @@ def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) ->
         return
     intervals = store.rules.timer_settings
     if flags & ~OPTIONS_PING_FLAGS:
-        due_at = next_dialog_timer_deadline(decode_dialog_record(b"", bytes(mutable_record)), store.wall, intervals)
+        due_at = next_dialog_timer_deadline(DialogView(b"", bytes(mutable_record)), store.wall, intervals)
     else:
         answered_at = get_u64(p, ANSWERED_MS_OFFSET) // 1000
         interval = intervals.options_ping_interval_s
@@ -473,26 +467,6 @@ def mark_dialog_ended(
     )
     if is_cancelled:
         put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_CANCELLED)
-
-
-def replace_remote_target(record: bytes, leg_offset: int, is_caller: bool, contact: bytes, nat_address: bytes) -> bytes:
-    """Return a copy of an encoded dialog record with a new remote target (`contact`) for the
-    caller, or for the callee at `leg_offset`. `nat_address` is that party's public address if it
-    is behind NAT.
-    """
-    if not contact:
-        return record
-    if is_caller:
-        if read_dialog_string(record, CALLER_CONTACT_INDEX) != contact:
-            record = replace_dialog_field(record, CALLER_CONTACT_INDEX, contact)
-        if read_dialog_string(record, CALLER_NAT_ADDRESS_INDEX) != nat_address:
-            record = replace_dialog_field(record, CALLER_NAT_ADDRESS_INDEX, nat_address)
-        return record
-    if read_leg_field(record, leg_offset, LEG_CONTACT_INDEX) != contact:
-        record = replace_leg_field(record, leg_offset, LEG_CONTACT_INDEX, contact)
-    if read_leg_field(record, leg_offset, LEG_NAT_ADDRESS_INDEX) != nat_address:
-        record = replace_leg_field(record, leg_offset, LEG_NAT_ADDRESS_INDEX, nat_address)
-    return record
 
 
 def copy_with_rewritten_uris(record: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytes:

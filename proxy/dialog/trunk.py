@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from proxy.dialog.dialog import Dialog
-from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import Address
 
 _MAX_PORT = 65_535
@@ -31,13 +29,6 @@ class Trunk(NamedTuple):
         """Return the stored trunk; missing parts are empty."""
         name, port, our_name = [*text.split(b" "), b"", b""][:3]
         return cls(name, min(int(port[:5]), _MAX_PORT) if port.isdigit() else 0, b"".join(our_name.split()))
-
-
-def store_trunk(dialog: Dialog, callee_host: bytes, trunk: Trunk) -> None:
-    """Store the trunk of the callee at an IP address, or that of the caller if `callee_host` is empty."""
-    trunks = dict(decode_pairs(dialog.get_optional_field(b"trunks")))
-    trunks[callee_host] = trunk.encode()
-    dialog.set_optional_field(b"trunks", encode_pairs([*trunks.items()]))
 
 
 def find_trunk(features: Iterable[Any], address: Address, socket: bytes) -> Trunk | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final, NamedTuple
 
-from proxy.dialog.decoded import Leg
 from proxy.dialog.local_requests import MAX_FORWARDS, InDialogDestination
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -44,11 +43,6 @@ class Notification(NamedTuple):
         """Parse a notification serialized by `encode`."""
         aor, watcher, number, remaining_s, body = [value for _, value in decode_pairs(data)]
         return cls(aor, decode_bindings(watcher)[0], int(number), int(remaining_s), body)
-
-    def build_watcher_leg(self) -> Leg:
-        """Return the watcher's remote target, route set, listener and address behind NAT."""
-        watcher = self.watcher
-        return Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket, nat_address=watcher.received)
 
     def build_request(self, routing: InDialogDestination, method: str, via: bytes, local_address: bytes) -> bytes:
         """Build the NOTIFY request as a datagram."""

@@ -66,7 +66,7 @@ def build_dialog_info_element(
         tag, remote = leg.tag, call.mangled_from_uri or call.from_uri  # as the callee sees it
         direction = f'remote-tag={_xml_attribute(call.caller.tag)} direction="recipient"'
     return (
-        f'<dialog id="{call.did}" call-id={_xml_attribute(call.call_id)} '
+        f'<dialog id="{call.did.decode()}" call-id={_xml_attribute(call.call_id)} '
         f"local-tag={_xml_attribute(tag)} {direction}>\n<state>{state}</state>\n"
         f"<local>{build_dialog_info_party_xml(user)}</local>\n<remote>"
         f"{build_dialog_info_party_xml(remote)}</remote>\n</dialog>\n"

@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView
 from proxy.errors import TableFull
 from proxy.limits.bounds import MAX_DIALOG_PROFILE_VALUE_BYTES
 from proxy.shm.profile_table import DialogProfileTable
@@ -20,10 +21,19 @@ from proxy.subscriptions.user_calls import UserRoleInCall
 RINGING_PROFILE: Final = b"#ringing"
 _ANSWERED_PROFILE: Final = b"#answered"
 _CALLING_PROFILE: Final = b"#calling"
+
+
+def _remote_role(callee_state: DialogState | None) -> UserRoleInCall:
+    """Return a role in a call of which nothing else is known; that of the caller if `callee_state` is None."""
+    legs = [] if callee_state is None else [Leg(state=callee_state)]
+    call = DialogView(b"", encode_dialog_record(DialogRecord(b"", callees=legs)))
+    return UserRoleInCall(call, next(iter(call.callees), None))
+
+
 _ROLE_BY_PROFILE: Final = {  # a record without a key stands for a call at another site
-    RINGING_PROFILE: UserRoleInCall(DialogRecord(b""), Leg(state=DialogState.EARLY)),
-    _ANSWERED_PROFILE: UserRoleInCall(DialogRecord(b""), Leg(state=DialogState.CONFIRMED)),
-    _CALLING_PROFILE: UserRoleInCall(DialogRecord(b""), None),
+    RINGING_PROFILE: _remote_role(DialogState.EARLY),
+    _ANSWERED_PROFILE: _remote_role(DialogState.CONFIRMED),
+    _CALLING_PROFILE: _remote_role(None),
 }
 CALL_STATE_PROFILES: Final = tuple(_ROLE_BY_PROFILE)
 

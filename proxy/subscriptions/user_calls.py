@@ -15,32 +15,18 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from proxy.dialog import layout
-from proxy.dialog.bridge import is_party_still_in_call
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
-from proxy.dialog.header import count_legs, leg_offset_at, read_state
-from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_field
-from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, find_remote_phone
+from proxy.dialog.header import read_state
+from proxy.dialog.record import is_record_well_formed
+from proxy.dialog.remote_phones import find_remote_phone
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView, Party
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target, lookup
-from proxy.shm.named_values import decode_pairs
 from proxy.shm.table import SharedHashTable
 from proxy.sip.uri import parse_uri
 
 _NO_CALL_PARTIES: Final[frozenset[bytes]] = frozenset()
-_CALLER_ADDRESS_FIELDS: Final = (
-    layout.CALLER_CONTACT_INDEX,
-    layout.CALLER_NAT_ADDRESS_INDEX,
-    layout.CALLER_ROUTES_INDEX,
-    layout.SOURCE_ADDRESS_INDEX,
-)
-_CALLEE_ADDRESS_FIELDS: Final = (
-    layout.LEG_CONTACT_INDEX,
-    layout.LEG_NAT_ADDRESS_INDEX,
-    layout.LEG_ROUTES_INDEX,
-    layout.LEG_DESTINATION_INDEX,
-)
 
 
 def normalize_contact(uri: bytes) -> bytes:
@@ -77,13 +63,13 @@ def possible_device_ids_of_party(
     }
 
 
-def _device_ids_of_callee(
-    remote_phones: bytes, contact: bytes, nat_address: bytes, routes: bytes, destination: bytes
-) -> set[bytes]:
-    """Return the IDs of the phones that could be a leg's callee, also if the leg leads to its home node."""
-    if remote_phones and (phone := find_remote_phone(remote_phones, destination, contact)):
+def _device_ids_of(party: Party) -> set[bytes]:
+    """Return the IDs of the phones that could be a party, also if a callee's leg leads to its home node."""
+    contact, nat_address = party.contact, party.nat_address
+    remote_phones = b"" if party.is_caller else party.dialog.remote_phones
+    if remote_phones and (phone := find_remote_phone(remote_phones, party.address, contact)):
         contact, nat_address = phone.contact, phone.address
-    return possible_device_ids_of_party(contact, nat_address, routes, destination)
+    return possible_device_ids_of_party(contact, nat_address, party.route_set, party.address)
 
 
 def extract_host(address: bytes) -> bytes:
@@ -102,8 +88,8 @@ def _first_route_address(routes: bytes) -> bytes:
 class UserRoleInCall(NamedTuple):
     """A user's role in a call: the callee of `callee_leg`, or the caller if `callee_leg` is None."""
 
-    dialog_record: DialogRecord
-    callee_leg: Leg | None
+    dialog_record: DialogView
+    callee_leg: Party | None
 
     @property
     def is_ringing(self) -> bool:
@@ -134,7 +120,7 @@ class UserCallIndex:
         BLF state may have changed.
         """
         is_known = payload is not None and is_record_well_formed(payload)
-        parties = frozenset(self._parties_of(payload)) if is_known and payload else _NO_CALL_PARTIES
+        parties = frozenset(self._parties_of(DialogView(key, payload))) if is_known and payload else _NO_CALL_PARTIES
         is_live = is_known and payload is not None and read_state(payload) != DialogState.DELETED
         old_parties = self._parties_by_call_key.pop(key, _NO_CALL_PARTIES)
         for party in old_parties - parties if is_live else old_parties:
@@ -167,7 +153,7 @@ class UserCallIndex:
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                roles += self.roles_in_call(decode_dialog_record(key, payload), aor, bindings_by_device_id)
+                roles += self.roles_in_call(DialogView(key, payload), aor, bindings_by_device_id)
         return sorted(
             roles,
             key=lambda call_role: (
@@ -177,24 +163,14 @@ class UserCallIndex:
             ),
         )
 
-    def list_named_users(self, call: DialogRecord) -> list[bytes]:
+    def list_named_users(self, call: DialogView) -> list[bytes]:
         """Return the AoRs that a call's record names; some may be empty."""
         return [*map(self._aor_for_uri, (call.from_uri, call.to_uri)), call.caller_account, call.answered_by_aor]
 
-    def _parties_of(self, payload: bytes) -> Iterator[bytes]:
-        yield self._aor_for_uri(read_dialog_string(payload, layout.FROM_URI_INDEX))
-        yield self._aor_for_uri(read_dialog_string(payload, layout.TO_URI_INDEX))
-        fields = dict(decode_pairs(read_dialog_string(payload, layout.OPTIONAL_FIELDS_INDEX)))
-        yield fields.get(b"account", b"")
-        yield from possible_device_ids_of_party(
-            *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
-        )
-        for leg in range(count_legs(payload)):
-            leg_offset = leg_offset_at(leg)
-            yield from _device_ids_of_callee(
-                fields.get(REMOTE_PHONES_FIELD, b""),
-                *(read_leg_field(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS),
-            )
+    def _parties_of(self, call: DialogView) -> Iterator[bytes]:
+        yield from (self._aor_for_uri(call.from_uri), self._aor_for_uri(call.to_uri), call.caller_account)
+        for party in (call.caller, *call.callees):
+            yield from _device_ids_of(party)
 
     def _aor_for_uri(self, uri: bytes) -> bytes:
         try:
@@ -203,7 +179,7 @@ class UserCallIndex:
             return b""
 
     def roles_in_call(
-        self, call: DialogRecord, aor: bytes, phones_by_id: dict[bytes, Target]
+        self, call: DialogView, aor: bytes, phones_by_id: dict[bytes, Target]
     ) -> Iterator[UserRoleInCall]:
         """Yield each role that the user `aor` has in a call: as the caller, or as a ringing or connected callee.
 
@@ -212,19 +188,16 @@ class UserCallIndex:
         """
         if call.state == DialogState.DELETED:
             return
-        caller = call.caller
-        phones = possible_device_ids_of_party(caller.contact, caller.nat_address, caller.route_set, call.source)
+        phones = _device_ids_of(call.caller)
         is_users_leg = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
-        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and is_party_still_in_call(call, True):
+        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and call.caller.is_in_call:
             yield UserRoleInCall(call, None)
-        if not is_party_still_in_call(call, False):
+        if not call.caller.other.is_in_call:
             return
         is_callee = self._aor_for_uri(call.to_uri) == aor
         is_up = call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = _device_ids_of_callee(
-                call.remote_phones, leg.contact, leg.nat_address, leg.route_set, leg.destination
-            )
+            phones = _device_ids_of(leg)
             is_users_leg = not phones.isdisjoint(phones_by_id) or (
                 is_callee and is_leg_to_users_device(leg, phones_by_id)
             )
@@ -233,7 +206,7 @@ class UserCallIndex:
                 yield UserRoleInCall(call, leg)
 
 
-def is_leg_to_users_device(leg: Leg, bindings_by_device_id: dict[bytes, Target]) -> bool:
+def is_leg_to_users_device(leg: Party, bindings_by_device_id: dict[bytes, Target]) -> bool:
     """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
     `bindings_by_device_id` holds the user's registered contacts. If there are none, a leg to any
@@ -242,7 +215,7 @@ def is_leg_to_users_device(leg: Leg, bindings_by_device_id: dict[bytes, Target])
     """
     if not bindings_by_device_id:
         return not leg.flags & layout.LEG_FLAG_CALLEE_IS_EXTERNAL
-    destination = leg.destination.removesuffix(b":5060")
+    destination = leg.address.removesuffix(b":5060")
     return any(
         destination in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
         for phone in bindings_by_device_id.values()

@@ -9,17 +9,14 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.deadlines import (
-    DialogTimerSettings,
-    list_due_keepalive_requests,
-    next_dialog_timer_deadline,
-    reason_to_end_call_now,
-)
+from proxy.dialog.deadlines import due_keepalive_method, next_dialog_timer_deadline, reason_to_end_call_now
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
-from proxy.dialog.local_requests import build_in_dialog_request, in_dialog_destination_of
+from proxy.dialog.intervals import DialogTimerSettings
+from proxy.dialog.local_requests import NO_CONTENT, build_in_dialog_request, in_dialog_destination_of
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import EndReason
+from proxy.dialog.view import DialogView
 from proxy.errors import BadClusterFrame, BadMessage
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
@@ -74,20 +71,22 @@ def dialog_records(data: bytes) -> None:
     assert form.copy_without_expired_entries(data, 1, 10**9, 5, 2**64 - 1) in (None, data)
     record = decode_dialog_record(b"call\0tag", data)
     json.dumps(build_cdr(record, record.variables))
-    for now in (0, record.next_check_at, 2**32 - 1):
-        reason_to_end_call_now(record, now, DialogTimerSettings())
-        list_due_keepalive_requests(record, now, DialogTimerSettings())
-        record.next_check_at = min(next_dialog_timer_deadline(record, now, DialogTimerSettings()), 2**32 - 1)
-    mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
-    assert decode_dialog_record(record.key, encode_dialog_record(record)) == record
-    for leg in record.callees:
-        for to_caller in (False, True):
-            try:
-                routing = in_dialog_destination_of(record.caller if to_caller else leg)
-            except BadMessage:
-                continue
-            bye = build_in_dialog_request(record, leg, to_caller, "BYE", leg.cseq, routing, b"Via: x\r\n")
-            assert bye.count(b"\n") == bye.count(b"\r\n") == 9 + bool(routing.routes), bye
+    call, intervals = DialogView(record.key, data), DialogTimerSettings()
+    parties = [party for callee in call.callees for party in (callee, callee.other)]
+    for now in (0, call.next_check_at, 2**32 - 1):
+        reason_to_end_call_now(call, now, intervals)
+        for party in parties:
+            due_keepalive_method(party, now, intervals)
+        call.next_check_at = min(next_dialog_timer_deadline(call, now, intervals), 2**32 - 1)
+    mark_byes_pending(call, EndReason.LIFETIME_TIMEOUT, 0)
+    assert decode_dialog_record(call.key, encode_dialog_record(call.record())) == call.record()
+    for party in parties:
+        try:
+            routing = in_dialog_destination_of(party.contact, party.route_set, party.nat_address)
+        except BadMessage:
+            continue
+        bye = build_in_dialog_request(party, "BYE", party.cseq, routing, b"Via: x\r\n", NO_CONTENT)
+        assert bye.count(b"\n") == bye.count(b"\r\n") == 9 + bool(routing.routes), bye
 
 
 def node() -> Cluster:

@@ -324,6 +324,6 @@ def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
     bob.received.append(node.world.deliver(invite, ALICE)[0].message)
     node.world.deliver(bob.reply(180, "INVITE"), BOB)
     two.merge_records(node.changed_records())
-    two.world.worker.features[CallTracker].take_over_orphaned_invite(parse(invite))
+    two.world.worker.features[CallTracker].failover.take_over_orphaned_invite(parse(invite))
     two.world.deliver(invite, ALICE)
     assert VOICEMAIL in {datagram.to for datagram in two.world.wait(10.5)}

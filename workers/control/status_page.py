@@ -15,7 +15,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
-from proxy.dialog.ended_call import extract_user_at_host
+from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import ShmError
 from proxy.limits.causes import remedy_for

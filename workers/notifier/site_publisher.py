@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.record import is_record_well_formed, read_dialog_id
+from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.shm.dialog_table import DialogTable
 from proxy.subscriptions.site_calls import SiteCallStates
@@ -22,7 +22,8 @@ class SiteCallPublisher:
         old_id, old_users = self._published.get(key, (b"", set()))
         dialog_id, users, key_hash = b"", set(), self._dialogs.hash_key(key)
         if payload is not None and is_record_well_formed(payload):
-            call, setup = decode_dialog_record(key, payload), load_pending_invite_state(payload)
+            call = DialogView(key, payload)
+            setup = load_pending_invite_state(call)
             dialog_id, ringing = read_dialog_id(payload), [x.target.aor for x in setup.branches] if setup else []
             for aor in {*index.list_named_users(call), *ringing} - {b""}:
                 roles = list(index.roles_in_call(call, aor, index.registered_phones(aor, now)))

@@ -73,7 +73,7 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     worker.features[BranchHook] = None if script.on_branch is None else BranchHook(script.on_branch)
     worker.features[TopologyHiding].policy_uses_topology_hiding = script.uses_topology_hiding
     if (calls := worker.features.get(CallTracker)) is not None:
-        calls.stores_sdp = script.uses_transfers
+        calls.forks.stores_sdp = script.uses_transfers
     worker.features[PolicyServices].find_password = script.find_password
     trusted = worker.features[GatewayAndTrustedAddresses]
     worker.features[InDialogScreening] = InDialogScreening(trusted) if script.screens_caller_id else None

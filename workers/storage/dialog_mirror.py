@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.deadlines import confirm_dialog_without_ack, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.header import read_state
@@ -21,6 +20,7 @@ from proxy.dialog.rows import (
     dialog_record_to_sql_row,
     read_last_version_written_by_sipherd,
     read_row_version,
+    resume_timers,
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
@@ -278,10 +278,7 @@ class DialogSqlMirror(SqlMirror):
                 return False
             if not record.version or is_adopted:
                 self._take_ownership(record, now, max(version_floor, record.version))
-            confirm_dialog_without_ack(record)  # the ACK reaches the callee before it reaches the database
-            if record.state > DialogState.EARLY:
-                timers = make_dialog_timer_settings(self.process_context.config.dialog)
-                record.next_check_at = next_dialog_timer_deadline(record, now, timers)
+            record = resume_timers(record, now, make_dialog_timer_settings(self.process_context.config.dialog))
             encoded = encode_dialog_record(record)
             if self.table.commit(
                 record.key,

@@ -12,8 +12,8 @@ import time
 from typing import Final
 
 from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id

@@ -16,7 +16,7 @@ cdef class DialogExpirySweep(DialogSweep):
     cdef list _ended_dialogs
     cdef Py_ssize_t _queued_ended_dialog_bytes
 
-    @cython.locals(payload=bytes, store=DialogStore)
+    @cython.locals(store=DialogStore)
     cpdef clean_up_ended_dialog(self, Dialog dialog)
     @cython.locals(dialog=Dialog, lines=list)
     cdef bint _finalize_dialogs(self, list ended) except -1

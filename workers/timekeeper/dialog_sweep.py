@@ -76,13 +76,13 @@ class DialogExpirySweep(DialogSweep):
         """Queue an ended dialog so that its CDR is written and it is removed. If its worker still
         has cleanup to do, notify the worker instead.
         """
-        payload, store = dialog.encoded_record, self._dialog_store
-        is_removable = is_dialog_removable(payload, store.wall, store.rules.ended_dialog_retention_s)
-        if self._event_history_writer is not None and not awaits_media_statistics(payload, store.wall):
-            self._event_history_writer.record_ended_call(dialog.key, payload, is_removable)
+        store = self._dialog_store
+        is_removable = is_dialog_removable(dialog, store.wall, store.rules.ended_dialog_retention_s)
+        if self._event_history_writer is not None and not awaits_media_statistics(dialog, store.wall):
+            self._event_history_writer.record_ended_call(dialog, is_removable)
         if is_removable:
             self._ended_dialogs.append(dialog)
-            self._queued_ended_dialog_bytes += len(payload)
+            self._queued_ended_dialog_bytes += dialog.size
         else:
             self.send_byes_and_release_media(dialog)
 
@@ -124,11 +124,11 @@ class DialogExpirySweep(DialogSweep):
         else:  # nothing needs a CDR, so only those with unfinished cleanup are left
             ended = [item for item in ended if not self._dialog_store.remove_dialog_if_finished(item.key)]
         for dialog in ended:
-            self._dialog_store.remove_ended_dialog(dialog.key, dialog.cas_token, dialog.encoded_record)
+            dialog.remove()
         return True
 
     def _format_cdr(self, dialog: Dialog) -> bytes:
-        return format_cdr(dialog.key, dialog.encoded_record, self._cdr_variables)
+        return format_cdr(dialog, self._cdr_variables)
 
     def _queue_webhook_cdrs(self, lines: list[bytes]) -> bool:
         """Queue a webhook event for each ended call in `lines`, which are CDRs in JSON.

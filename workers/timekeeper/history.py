@@ -10,8 +10,8 @@ from typing import Final
 import cython
 
 from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.header import read_created_ms, read_flags
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
+from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.registrar.binding import decode_bindings
@@ -211,21 +211,21 @@ class EventHistoryWriter:
         if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
             self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST)
 
-    def record_ended_call(self, key: bytes, payload: bytes, is_being_removed: bool = False) -> None:
+    def record_ended_call(self, call: DialogView, is_being_removed: bool = False) -> None:
         """Add an ended call to the event history, unless it is already there.
 
         `key` and `payload` are the call's entry in the dialog table. The call is skipped while a
         BYE is still pending, unless it `is_being_removed`, and once the writing of its CDR has started.
         An INVITE that was only challenged (401, 407) is not recorded.
         """
-        flags = read_flags(payload)
+        flags = call.flags
         if flags & FLAG_CDR_WRITE_STARTED or (flags & BYE_PENDING_FLAGS and not is_being_removed):
             return
-        body = encode_call_event(key, payload, self._node_id)
+        body = encode_call_event(call, self._node_id)
         if is_answered_call(body):
             if self._history is not None and add_answered_call_to_history(self._history.ring_buffer, body):
                 self._call_events_to_replicate.append(body)
-        elif self._mark_call_recorded_if_new((key, read_created_ms(payload))):
+        elif self._mark_call_recorded_if_new((call.key, call.created_ms)):
             event = HistoryEvent.decode(body)
             # a challenged INVITE is sent again
             if event.rejected_by or event.code not in (401, 407):

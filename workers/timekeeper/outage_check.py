@@ -64,12 +64,12 @@ class OutageCheck:
         dialog, store = self._tracker.get_dialog(key), self._tracker.store
         if dialog is None or not dialog.is_live:
             return True
-        call, is_ringing = dialog.record(), dialog.state <= DialogState.EARLY
+        is_ringing = dialog.state <= DialogState.EARLY
         if not (
-            call.created_ms < self._outage.lost_setups_before_ms if is_ringing else self._outage.is_unverified(call)
+            dialog.created_ms < self._outage.lost_setups_before_ms if is_ringing else self._outage.is_unverified(dialog)
         ):
             return True
-        if not store.is_owned_by_this_node(dialog.encoded_record):
+        if not dialog.is_owned():
             return False
         if not is_ringing:
             return send_to_worker_owning_call(self._process_context, dialog.call_id, InternalMessage.PING_DIALOG, key)

@@ -27,8 +27,6 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import CALL_PICKUP_IPC_TYPE
 from proxy.core.request import ServerRequest
-from proxy.dialog.bridge import read_transfer_state
-from proxy.dialog.header import read_creator_node, read_invite_cseq, read_owner_node
 from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import move_user_part_to_parameters
@@ -246,7 +244,7 @@ class AnycastRouter:
             )
             return node or (_OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0)
         by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
-        return read_owner_node(dialog.encoded_record) if by_owner else read_creator_node(dialog.encoded_record)
+        return dialog.owner_node if by_owner else dialog.node
 
     def _bye_owner_node(self, bye: Message, dialog: Dialog | None) -> int:
         """Return the node that runs a transfer in a BYE's call; 0 if there is none.
@@ -256,9 +254,8 @@ class AnycastRouter:
         """
         if dialog is None:
             return 0
-        record = dialog.encoded_record
         is_referred = self.referred_calls.contains((bye.call_id, b""), self.worker.now)
-        return read_creator_node(record) if is_referred or read_transfer_state(record) is not None else 0
+        return dialog.node if is_referred or dialog.transfer_state else 0
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
         """Return True if a CANCEL, re-INVITE or REFER belongs to a dialog that has not been replicated here yet."""
@@ -307,7 +304,7 @@ class _RequestAwaitingDialog(TimerOwner):
 
 def _is_ack_for_initial_invite(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
-    invite_cseq = read_invite_cseq(call.encoded_record)
+    invite_cseq = call.invite_cseq
     return message.method == "ACK" and call.from_caller and message.cseq == invite_cseq
 
 

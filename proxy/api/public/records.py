@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple, TypeVar, overload
 
 from proxy.api.public.values import decode_text, encode_text
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog as InternalDialog
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView
 from proxy.script_tables.table import ScriptTable
 
 DefaultValueT = TypeVar("DefaultValueT")
@@ -54,22 +53,22 @@ class Dialog:
     @property
     def caller(self) -> str:
         """The From URI of the initial INVITE."""
-        return decode_text(self._dialog.record().from_uri)
+        return decode_text(self._dialog.from_uri)
 
     @property
     def callee(self) -> str:
         """The To URI of the initial INVITE."""
-        return decode_text(self._dialog.record().to_uri)
+        return decode_text(self._dialog.to_uri)
 
     @property
     def started_at(self) -> float:
         """The time of the initial INVITE, in seconds since the Unix epoch."""
-        return self._dialog.record().created_ms / 1_000
+        return self._dialog.created_ms / 1_000
 
     @property
     def answered_at(self) -> float | None:
         """The time of the answer, in seconds since the Unix epoch; None if there is none yet."""
-        return self._dialog.record().answered_ms / 1_000 or None
+        return self._dialog.answered_ms / 1_000 or None
 
     @property
     def profiles(self) -> list[tuple[str, str]]:
@@ -114,10 +113,10 @@ class Dialog:
         if not 1 <= seconds <= _MAX_CALL_TIMEOUT_S:
             raise ValueError(f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}")
         now = self._dialog.store.wall
-        return self._dialog.modify_record(partial(_set_dialog_lifetime, seconds=seconds, now=now))
+        return bool(self._dialog.update(_set_dialog_lifetime, seconds, now))
 
 
-def _set_dialog_lifetime(record: DialogRecord, seconds: int, now: int) -> bool:
+def _set_dialog_lifetime(record: DialogView, seconds: int, now: int) -> bool:
     if record.state == DialogState.DELETED:
         return False
     record.lifetime_s = seconds

@@ -324,6 +324,6 @@ class RequestEditor(RequestFields):
             request.anchor_media(caller="webrtc", callee="rtp")
         """
         dialog = None if self._request.fork is None else self._request._dialog()
-        if dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY:
+        if dialog is not None and dialog.flags & FLAG_USES_MEDIA_RELAY:
             return True  # the options of the first `relay()` still apply
         return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)

@@ -11,19 +11,10 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import (
-    STEP_AWAITING_TARGET_OFFER,
-    STEP_REQUESTING_SDP_OFFER,
-    CallPartyReference,
-    TransferState,
-    is_leg_answered_locally,
-    read_parking_state,
-    store_transfer_state,
-)
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_REQUESTING_SDP_OFFER, CallPartyReference, TransferState
+from proxy.dialog.bridged import store_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.pending_byes import mark_byes_pending
-from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
@@ -44,7 +35,7 @@ _OFFER_WAIT_AS_MULTIPLE_OF_64_T1: Final = 2  # in units of 64*T1
 
 def find_consultation_call(
     bridged_calls: BridgedCalls, replaces: bytes, refer: Message
-) -> tuple[CallPartyReference, DialogRecord] | None:
+) -> tuple[CallPartyReference, Dialog] | None:
     """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
@@ -58,28 +49,22 @@ def find_consultation_call(
 
 def find_call_of_transferor(
     bridged_calls: BridgedCalls, replaces: bytes, contact: bytes
-) -> tuple[CallPartyReference, DialogRecord] | None:
+) -> tuple[CallPartyReference, Dialog] | None:
     """Return the party with this Contact in the call that a Replaces value names, and the call's record."""
     call_id, to_tag, from_tag = decrypt_and_parse_replaces_header(
         bridged_calls.worker.branch_and_route_signer, replaces
     )
-    transferor_contact = normalize_contact(contact)
-    for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
-        dialog = bridged_calls.load_dialog(dialog_key(call_id, caller_tag))
-        if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
-            continue
-        record = dialog.record()
-        leg = record.find_callee(callee_tag)
-        if leg is None or leg.state == DialogState.DELETED or record.bridge_state or record.transfer_state:
-            return None
-        contacts = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
-        if transferor_contact in contacts:
-            return CallPartyReference(dialog.key, dialog.did, callee_tag, transferor_contact == contacts[0]), record
+    party = bridged_calls.dialog_tracker.find_party_by_tags(call_id, to_tag, from_tag)
+    if party is None or party.state == DialogState.DELETED or party.dialog.bridge_state or party.dialog.transfer_state:
+        return None
+    for each in (party, party.other) if party.is_caller else (party.other, party):
+        if normalize_contact(each.contact) == normalize_contact(contact):
+            return each.reference, each.dialog
     return None
 
 
 def cancel_ringing_consultation_call(
-    bridged_calls: BridgedCalls, call_party: CallPartyReference, record: DialogRecord
+    bridged_calls: BridgedCalls, call_party: CallPartyReference, record: Dialog
 ) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 
@@ -88,7 +73,7 @@ def cancel_ringing_consultation_call(
     """
     dialog = bridged_calls.load_dialog(call_party.dialog_key)
     if dialog is not None:
-        dialog.modify_record(partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridged_calls.worker.wall))
+        dialog.update(mark_byes_pending, EndReason.CANCELLED, bridged_calls.worker.wall)
         bridged_calls.notify_owning_worker(call_party.dialog_key)
     return record.to_uri
 
@@ -114,7 +99,7 @@ def ask_transfer_target_for_sdp_offer(
     """
     target_call = bridged_calls.load_dialog(transfer_state.target_call_key)
 
-    def store_offer_request(record: DialogRecord) -> bool:
+    def store_offer_request(record: Dialog) -> bool:
         if record.bridge_state or (
             record.transfer_state and TransferState.decode(record.transfer_state).target_call_key != dialog_key
         ):
@@ -140,7 +125,7 @@ def ask_transfer_target_for_sdp_offer(
             bridged_calls.store_transfer_and_update_timers(record, previous_state)
         return True
 
-    if target_call is None or not target_call.is_live or not target_call.modify_record(store_offer_request):
+    if target_call is None or not target_call.is_live or not target_call.update(store_offer_request):
         return False
     bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     return True
@@ -212,7 +197,7 @@ class TransferTargetSdpFetcher(Reinvite):
     def _is_target_still_on_hold(self, offer: bytes) -> bool:
         """Return True if the transfer target's SDP offer shows that it still considers itself on hold."""
         party = self.bridged_calls.find_party(self.recipient)
-        if party is None or (not self.recipient.is_caller and is_leg_answered_locally(party.record, party.leg)):
+        if party is None or party.is_local:
             return False
         return is_hold_offer(offer)
 
@@ -273,7 +258,7 @@ class TransferTargetSdpFetcher(Reinvite):
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.answer_offer(transfer_state.transferee_sdp, lambda: None)
         if dialog is not None:
-            dialog.modify_record(partial(self.bridged_calls.store_transfer_and_update_timers, transfer_state=None))
+            dialog.update(self.bridged_calls.store_transfer_and_update_timers, None)
             _release_transfer_target(self.bridged_calls, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
@@ -290,7 +275,7 @@ class TransferTargetSdpFetcher(Reinvite):
         if transfer_state is None or transfer_call is None:
             return
 
-        def store_result(record: DialogRecord) -> bool:
+        def store_result(record: Dialog) -> bool:
             stored_state = TransferState.decode(record.transfer_state) if record.transfer_state else TransferState()
             if (
                 stored_state.step != STEP_AWAITING_TARGET_OFFER
@@ -302,7 +287,7 @@ class TransferTargetSdpFetcher(Reinvite):
             store_transfer_state(record, stored_state)
             return True
 
-        if transfer_call.modify_record(store_result):
+        if transfer_call.update(store_result):
             self.bridged_calls.notify_owning_worker(transfer_state.target_call_key)
 
 
@@ -314,7 +299,7 @@ def restore_consultation_call(bridged_calls: BridgedCalls, transfer_state: Trans
     if dialog is None:
         return
 
-    def store_failure(record: DialogRecord) -> bool:
+    def store_failure(record: Dialog) -> bool:
         stored_state = TransferState.decode(record.transfer_state) if record.transfer_state else TransferState()
         stored_state.failure_reason, stored_state.transferee_sdp = (
             status,
@@ -324,7 +309,7 @@ def restore_consultation_call(bridged_calls: BridgedCalls, transfer_state: Trans
             record, stored_state
         )
 
-    if dialog.modify_record(store_failure):
+    if dialog.update(store_failure):
         bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     else:
         _release_transfer_target(bridged_calls, dialog)
@@ -336,7 +321,7 @@ def _release_transfer_target(bridged_calls: BridgedCalls, dialog: Dialog) -> Non
     The target's call continues as before. If that call was made only to retrieve a parked call, it
     is ended.
     """
-    parking_state = read_parking_state(dialog.encoded_record)
+    parking_state = dialog.parking
     # a retrieving party was connected only to this server, so its call ends
     if parking_state is not None and parking_state.retrieved_call_key:
         bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)

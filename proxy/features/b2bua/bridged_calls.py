@@ -6,28 +6,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
 from proxy.core.client_request import AckRequest
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import (
-    CallPartyReference,
-    TransferState,
-    is_leg_answered_locally,
-    last_sent_cseq,
-    store_transfer_state,
-)
-from proxy.dialog.bridged import find_other_dialog_of_bridge
-from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.bridge import CallPartyReference, TransferState
+from proxy.dialog.bridged import find_other_dialog_of_bridge, store_transfer_state
+from proxy.dialog.cseq_shift import allocate_cseq, last_sent_cseq
 from proxy.dialog.deadlines import next_dialog_timer_deadline
-from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.local_requests import HeadersAndBody
-from proxy.dialog.record import read_leg_field
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.view import Party
 from proxy.features.b2bua.bridged_media import hops_to_party, party_address
 from proxy.features.b2bua.leg_sdp import session_of
 from proxy.features.b2bua.local_leg import CallParkingUas
@@ -35,17 +26,10 @@ from proxy.features.b2bua.loopback import InternalRequestInjector
 from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.media.receiving_leg import ReceivingLeg, produce_sdp
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
+from proxy.features.uac.dialog_client import DialogRequest
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.sip.placeholder_sdp import build_hold_sdp
 from proxy.sip.sdp import extract_sdp
-
-
-class DialogAndCalleeLeg(NamedTuple):
-    """A dialog with its decoded record and one callee leg."""
-
-    dialog: Dialog
-    record: DialogRecord
-    leg: Leg
 
 
 class BridgedCalls:
@@ -69,16 +53,11 @@ class BridgedCalls:
         """Return the current state of the dialog under `key`, or None."""
         return self.dialog_tracker.get_dialog(key)
 
-    def find_party(self, call_party: CallPartyReference) -> DialogAndCalleeLeg | None:
-        """Return the dialog, record and leg of a party, or None if they no longer exist."""
-        dialog = self.load_dialog(call_party.dialog_key)
-        record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.find_callee(call_party.callee_tag)
-        if dialog is None or record is None or leg is None:
-            return None
-        return DialogAndCalleeLeg(dialog, record, leg)
+    def find_party(self, call_party: CallPartyReference) -> Party | None:
+        """Return a party in the current state of its call, or None if it no longer exists."""
+        return self.dialog_tracker.find_party(call_party)
 
-    def store_transfer_and_update_timers(self, record: DialogRecord, transfer_state: TransferState | None) -> bool:
+    def store_transfer_and_update_timers(self, record: Dialog, transfer_state: TransferState | None) -> bool:
         """Store the state of a transfer in a dialog record, and recompute when the dialog's timers
         are next due. Always return True, meaning that the record has changed.
         """
@@ -95,10 +74,9 @@ class BridgedCalls:
         dialog = self.load_dialog(dialog_key)
         if dialog is None or dialog.is_live:
             return b""
-        record = dialog.record()
-        if record.end_reason != EndReason.FAILED or record.end_code < 300:
+        if dialog.end_reason != EndReason.FAILED or dialog.end_code < 300:
             return b"487 Request Terminated"
-        return b"%d %b" % (record.end_code, record.rejection_phrase or reason_phrase(record.end_code))
+        return b"%d %b" % (dialog.end_code, dialog.rejection_phrase or reason_phrase(dialog.end_code))
 
     def find_dialog_bridged_to(self, dialog: Dialog) -> Dialog | None:
         """Return the dialog that `dialog` is bridged to, or None if there is none.
@@ -135,19 +113,10 @@ class BridgedCalls:
         if dialog is not None and dialog.is_live:
             self.in_dialog_sender.end_call(dialog, reason)
 
-    def allocate_cseq(self, party: CallPartyReference) -> int:
+    def allocate_cseq(self, reference: CallPartyReference) -> int:
         """Reserve the CSeq for this server's next request to a party; return 0 if its call has ended."""
-        allocated_cseq = [0]
-
-        def allocate(record: DialogRecord) -> bool:
-            leg = record.find_callee(party.callee_tag)
-            allocated_cseq[0] = 0 if leg is None else allocate_cseq(leg, party.is_caller)
-            return allocated_cseq[0] > 0
-
-        dialog = self.load_dialog(party.dialog_key)
-        if dialog is None or not dialog.is_live or not dialog.modify_record(allocate):
-            return 0
-        return allocated_cseq[0]
+        party = self.find_party(reference)
+        return party.update(allocate_cseq) or 0 if party is not None and party.dialog.is_live else 0
 
     def produce_own_sdp(
         self,
@@ -164,11 +133,9 @@ class BridgedCalls:
         if found is None:
             on_sdp(sdp)
             return
-        dialog, record, leg = found
-        request = wrap_sdp_in_synthetic_request(record, leg, party.is_caller, method, 1, sdp)
+        dialog, request = found.dialog, wrap_sdp_in_synthetic_request(found, method, 1, sdp)
         hops = [] if has_passed_relay else hops_to_party(self.worker, dialog, request.from_tag, uses_link)
-        is_local = not party.is_caller and is_leg_answered_locally(record, leg)
-        session = None if is_local else session_of(self.dialog_tracker, party)
+        session = None if found.is_local else session_of(self.dialog_tracker, party)
         receiver = ReceivingLeg(hops, party_address(dialog, request.to_tag), session)
         produce_sdp(self.worker, receiver, request, lambda produced: on_sdp(extract_sdp(produced or request)))
 
@@ -194,16 +161,15 @@ class BridgedCalls:
         """Build the ACK for the 2xx of `call_party`, with the SDP `body`. Return None if no ACK has
         to be sent, for example because the call is gone or the party is this server itself.
         """
-        party, to_caller = self.find_party(call_party), call_party.is_caller
+        party = self.find_party(call_party)
         if party is None:
             return None
-        dialog, record, leg = party
-        store_sent_sdp(dialog, call_party, body)
-        if not to_caller and is_leg_answered_locally(record, leg):
-            self.uas_for_call_parking.on_server_generated_request(record, leg, "ACK", cseq, body)
+        store_sent_sdp(party, body)
+        if party.is_local:
+            self.uas_for_call_parking.on_server_generated_request(party, "ACK", cseq, body)
             return None
         body = body and self.sdp_to_send(call_party, "ACK", body)
-        return self.in_dialog_sender.build_ack(record, leg, to_caller, cseq, body)
+        return self.in_dialog_sender.build_ack(party, cseq, body)
 
     def send_ack(self, call_party: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
         """Send an ACK for a 2xx to the caller or callee that `call_party` identifies. Return the
@@ -225,33 +191,19 @@ class BridgedCalls:
         party = self.find_party(end)
         if party is None:
             return None
-        dialog, record, leg = party
-        ack = self.send_ack(end, last_sent_cseq(leg, False), sdp_answer)
-        legs = [callee for callee in record.callees if callee.is_confirmed and callee is not leg]
-        if not legs:
-            self.in_dialog_sender.end_call(dialog, EndReason.DOWNSTREAM_BYE)
-            return ack
-        allocated_cseq = [0]
+        ack = self.send_ack(end, last_sent_cseq(party), sdp_answer)
 
-        def end_leg(record: DialogRecord) -> bool:
-            leg = record.find_callee(callee_tag)
-            if leg is None:
-                return False
-            allocated_cseq[0] = allocate_cseq(leg, False)
-            leg.state, leg.ended_at_ms = DialogState.DELETED, self.worker.wall_ms
-            leg.end_reason = EndReason.DOWNSTREAM_BYE
-            return True
+        def end_leg(callee: Party) -> int:
+            callee.state, callee.ended_at_ms = DialogState.DELETED, self.worker.wall_ms
+            callee.end_reason = EndReason.DOWNSTREAM_BYE
+            return allocate_cseq(callee)
 
-        if dialog.modify_record(end_leg):
+        if not any(callee.is_confirmed and callee.tag != callee_tag for callee in party.dialog.callees):
+            self.in_dialog_sender.end_call(party.dialog, EndReason.DOWNSTREAM_BYE)
+        elif cseq := party.update(end_leg):
             on_status = partial(self.in_dialog_sender.repeat_unconfirmed_bye, end)
-            self.in_dialog_sender.send_in_dialog_request(
-                record, leg, False, "BYE", allocated_cseq[0], on_status, HeadersAndBody()
-            )
+            self.in_dialog_sender.send(DialogRequest(party, "BYE", cseq, on_status))
+        elif party.dialog.commit_failed:
+            retry = partial(self.send_ack_and_bye_for_unwanted_2xx, dialog_key, callee_tag, sdp_answer)
+            party.dialog.store.queue_commit_retry(retry)
         return ack
-
-
-def current_callee_tag(dialog: Dialog) -> bytes:
-    """Return the To tag of the callee leg that `dialog` refers to. A forked call can have several
-    legs, and a `Dialog` object refers to one of them.
-    """
-    return read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)

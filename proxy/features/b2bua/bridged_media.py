@@ -22,15 +22,9 @@ from proxy.dialog.bridge import (
     STEP_REQUESTING_SDP_OFFER,
     STEP_TRANSFER_FAILED,
     CallPartyReference,
-    is_party_still_in_call,
-    read_bridge_state,
-    read_transfer_state,
 )
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_field
-from proxy.features.b2bua.leg_sdp import TransferableLegs, party_of, party_tag
-from proxy.features.b2bua.refer import find_leg_of_party
+from proxy.features.b2bua.leg_sdp import TransferableLegs
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -39,7 +33,7 @@ from proxy.features.media.anchoring import (
     is_media_anchored,
     load_media_session,
 )
-from proxy.features.media.commands import RelayLeg, dialog_caller_tag
+from proxy.features.media.commands import RelayLeg
 from proxy.features.media.profiles import MEDIA_PROFILES, MediaProfile, is_websocket, profile_of_sdp
 from proxy.features.media.receiving_leg import ReceivingLeg, RelayHop, produce_sdp
 from proxy.features.media.session import Link, PartySdp
@@ -75,7 +69,7 @@ def receive_through_relay(
 
 def sdp_after_relay(dialog: Dialog, party: CallPartyReference) -> bytes:
     """Return a party's latest SDP as its call's media relay has rewritten it; empty without a relay."""
-    return load_media_session(dialog).sdp_by_tag.get(party_tag(dialog, party), PartySdp()).rewritten_sdp
+    return load_media_session(dialog).sdp_by_tag.get(dialog.party(party).tag, PartySdp()).rewritten_sdp
 
 
 def move_link(
@@ -86,7 +80,7 @@ def move_link(
     `on_done` gets False if that is not possible.
     """
     media, session = worker.features.get(MediaAnchor), load_media_session(dialog)
-    tag, link_tag = party_tag(dialog, party), party_tag(dialog, party.opposite_party)
+    tag, link_tag = dialog.party(party).tag, dialog.party(party).other.tag
     if media is None or not session.has_sdp_of_both_parties(tag, link_tag):
         on_done(False)
         return
@@ -99,10 +93,10 @@ def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPar
     """Describe the leg `tag` of a call, which leads to `peer` in another call; None means music or hold."""
     peer_call = peer and worker.features[CallTracker].bridged_calls.load_dialog(peer.dialog_key)
     is_separate = False
-    if is_party_still_in_call(dialog.record(), tag == dialog_caller_tag(dialog)):
+    if (dialog.caller if tag == dialog.caller.tag else dialog.caller.other).is_in_call:
         profile, state = (
             profile_of_sdp(load_media_session(dialog).sdp_from(tag)),
-            read_transfer_state(dialog.encoded_record),
+            dialog.transfer,
         )
         # on shared ports, the transferor's audio would mix with the music
         is_separate = bool((profile and profile.is_encrypted) or (state and state.moh_call_key))
@@ -113,16 +107,15 @@ def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPar
 
 def _profile_without_relay(dialog: Dialog, party: CallPartyReference) -> MediaProfile | None:
     """Return the media profile of a party whose own call has no media relay; None if it is unknown."""
-    leg, address = find_leg_of_party(dialog.record(), party), party_address(dialog, party_tag(dialog, party))
+    leg, address = dialog.party(party), party_address(dialog, dialog.party(party).tag)
     by_transport = MEDIA_PROFILES["webrtc"] if address is not None and is_websocket(address.transport) else None
-    return (None if leg is None else profile_of_sdp(leg.sdp)) or by_transport
+    return profile_of_sdp(leg.sdp) or by_transport
 
 
 def party_address(dialog: Dialog, tag: bytes) -> Address | None:
     """Return the signalling address of the party with this tag."""
-    record = dialog.record()
-    leg = record.find_callee(tag)
-    return parse_stored_address(record.source if leg is None else leg.destination)
+    leg = dialog.find_party(tag)
+    return parse_stored_address(dialog.source if leg is None else leg.address)
 
 
 def parse_stored_address(stored_address: bytes) -> Address | None:
@@ -137,18 +130,18 @@ def parse_stored_address(stored_address: bytes) -> Address | None:
 def _find_future_peer(worker: WorkerContext, dialog: Dialog) -> CallPartyReference | None:
     """Return the party in another call with which a transfer is connecting the party of `dialog`, if any."""
     bridged_calls = worker.features[CallTracker].bridged_calls
-    partner, bridge = bridged_calls.find_dialog_bridged_to(dialog), read_bridge_state(dialog.encoded_record)
+    partner, bridge = bridged_calls.find_dialog_bridged_to(dialog), dialog.bridge
     transfer_key = b"" if bridge is None else bridge.transfer_dialog_key  # set if this is the target's call
     for item in (dialog, partner):
-        state = None if item is None else read_transfer_state(item.encoded_record)
+        state = None if item is None else item.transfer
         if state is not None and state.step in _STEPS_WITH_TARGET_SDP:
             return state.target_endpoint
         if state is not None and state.step == STEP_REQUESTING_SDP_OFFER:
             transfer_key = state.target_call_key
         elif state is not None and state.step == STEP_TRANSFER_FAILED and partner is not None:
-            return party_of(partner, not partner.from_caller)
+            return partner.recipient().reference
     transfer_call = bridged_calls.load_dialog(transfer_key) if transfer_key else None
-    state = None if transfer_call is None else read_transfer_state(transfer_call.encoded_record)
+    state = None if transfer_call is None else transfer_call.transfer
     return None if transfer_call is None or state is None else find_transferee(transfer_call, state)
 
 
@@ -168,7 +161,7 @@ class BridgedLegs(TransferableLegs):
         hops = []
         for call, party, peer in zip(self.calls, self.parties, self.parties[::-1], strict=True):
             if has_media_relay(call):
-                link = _build_link(self.worker, call, party_tag(call, party.opposite_party), peer)
+                link = _build_link(self.worker, call, call.party(party).other.tag, peer)
                 hops.append(RelayHop(call, link, partial(_with_dialog_tags, call)))
         return hops if message.is_request else hops[::-1]
 
@@ -177,9 +170,7 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     """Return a copy of a message whose From and To headers carry the tags of `dialog`. That call's
     media relay identifies the parties by these tags.
     """
-    caller = dialog_caller_tag(dialog)
-    callee = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-    tags = (caller, callee) if dialog.from_caller else (callee, caller)
+    tags = dialog.sender().tag, dialog.recipient().tag
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
     return copy_message_with_header_values(message, dict(zip((FROM, TO), values, strict=True)))
 

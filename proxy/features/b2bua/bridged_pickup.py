@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.branch import Branch
 from proxy.core.branch_states import PROCEEDING
-from proxy.dialog.bridge import ParkingState, read_parking_state
+from proxy.dialog.bridge import ParkingState
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.parking import answer_retrieving_call
@@ -68,7 +68,7 @@ async def retrieve_picked_up_call(bridged_calls: BridgedCalls, request: ProxyReq
         if call is None or not call.is_live or request.final_status:
             break
         if call.state == DialogState.CONFIRMED:
-            parking_state = read_parking_state(call.encoded_record)
+            parking_state = call.parking
             if parking_state is None or not parking_state.local_to_tag:
                 break
             answer_retrieving_call(request, call)

@@ -25,27 +25,17 @@ from proxy.dialog.bridge import (
     Bridge,
     CallPartyReference,
     TransferState,
-    build_from_and_to_headers,
-    last_sent_cseq,
-    read_bridge_state,
-    read_parking_state,
-    read_transfer_state,
 )
-from proxy.dialog.cseq_shift import cseq_before_forwarding
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.cseq_shift import cseq_before_forwarding, last_sent_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state, read_invite_cseq
+from proxy.dialog.local_requests import build_from_and_to_headers
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.topology_hiding import (
-    read_hiding_state,
-    topology_hiding_state_after_transfer,
-    topology_hiding_state_of_leg,
-)
+from proxy.dialog.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
 from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
-from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
+from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import BridgedLegs, copy_message_with_header_values
 from proxy.features.b2bua.bridged_pickup import answer_ringing_call, retrieve_picked_up_call
 from proxy.features.b2bua.leg_sdp import TransferableLegs
@@ -123,12 +113,12 @@ class BridgeManager(BridgedCalls):
         `_VERDICT_FORWARD_TO_OTHER_LEG` if it was rewritten for the other leg, or else the status
         code to reply with.
         """
-        bridge = read_bridge_state(dialog.encoded_record)
-        transfer_state = read_transfer_state(dialog.encoded_record)
+        bridge = dialog.bridge
+        transfer_state = dialog.transfer
         method = forwarding_state.message.method
-        if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
+        if not dialog.sender().is_in_call:
             return self._on_request_from_removed_party(dialog, method)
-        if bridge is not None and bridge.has_caller_left and bridge.callee_tag not in (b"", current_callee_tag(dialog)):
+        if bridge is not None and bridge.has_caller_left and bridge.callee_tag not in (b"", dialog.sender().callee_tag):
             return _on_unbridged_callee_request(dialog, forwarding_state.message)
         if method == "BYE":
             return self._on_bye(forwarding_state.message, dialog, transfer_state)
@@ -178,9 +168,7 @@ class BridgeManager(BridgedCalls):
         transferor, and a parked caller may be recalled. Return the status code to reply with, or
         `_VERDICT_FORWARD_IN_SAME_DIALOG` if the BYE is to be forwarded.
         """
-        parking_state = (
-            None if transfer_state is not None or dialog.from_caller else read_parking_state(dialog.encoded_record)
-        )
+        parking_state = None if transfer_state is not None or dialog.from_caller else dialog.parking
         if (
             parking_state is not None
             and not parking_state.local_to_tag
@@ -206,7 +194,7 @@ class BridgeManager(BridgedCalls):
         elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
             self._complete_interrupted_transfer(dialog)
-        is_bridged_or_parked = read_bridge_state(dialog.encoded_record) is not None or has_local_callee(dialog)
+        is_bridged_or_parked = dialog.bridge is not None or has_local_callee(dialog)
         if not is_bridged_or_parked and (transfer_state is None or not transfer_state.has_transferor_left):
             return _VERDICT_FORWARD_IN_SAME_DIALOG
         partner = self._mark_other_leg_ended(dialog, headers=_reason_header_lines(bye))
@@ -235,12 +223,12 @@ class BridgeManager(BridgedCalls):
             return None
         end_reason, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
 
-        def mark_ended(record: DialogRecord) -> bool:
-            if headers:
-                record.variables.setdefault(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers)
+        def mark_ended(record: Dialog) -> bool:
+            if headers and record.variable(DIALOG_VARIABLE_FOR_BYE_HEADERS) is None:
+                record.put_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers)
             return mark_byes_pending(record, end_reason, wall)
 
-        partner.modify_record(mark_ended)
+        partner.update_or_retry(mark_ended)
         return partner
 
     def find_locally_answered_dialog(self, dialog: Dialog) -> Dialog | None:
@@ -266,33 +254,27 @@ class BridgeManager(BridgedCalls):
         Return False if it is not meant for that dialog.
         """
         partner = self.find_dialog_bridged_to(dialog)
-        bridge = read_bridge_state(dialog.encoded_record)
-        if partner is None or bridge is None or bool(bridge.has_caller_left) == dialog.from_caller:
+        if partner is None or not dialog.sender().is_in_call:
             return False
         self._rewrite_request_for_other_leg(forwarding_state, partner)
         return True
 
     def _rewrite_request_for_other_leg(self, forwarding_state: ForwardingState, partner: Dialog) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
-        record = partner.record()
-        leg = record.find_callee(current_callee_tag(partner)) or Leg()
+        party = partner.recipient()
         if forwarding_state.message.method not in ("ACK", "CANCEL"):  # nothing has checked their CSeq
             partner.on_in_dialog_request(forwarding_state.message)
-        sender, receiver = build_from_and_to_headers(record, leg, not partner.from_caller)
+        sender, receiver = build_from_and_to_headers(party)
         forwarding_state.rewrite_from_to_or_call_id(FROM, sender)
         forwarding_state.rewrite_from_to_or_call_id(TO, receiver)
-        if record.call_id != forwarding_state.message.call_id:
-            forwarding_state.rewrite_from_to_or_call_id(CALL_ID, record.call_id)
+        if partner.call_id != forwarding_state.message.call_id:
+            forwarding_state.rewrite_from_to_or_call_id(CALL_ID, partner.call_id)
         target, routes = remote_target_and_route_set(partner)
         forwarding_state.replace_route(target or forwarding_state.request_uri, routes)
         forwarding_state.flow_tokens = b""
-        party = record.caller if not partner.from_caller else leg
         forwarding_state.outgoing_listener = self.worker.server_identity.listener_by_socket.get(party.socket, -1)
         forwarding_state.dialog = partner
-        if (
-            forwarding_state.topology_hiding_state is None
-            and (hiding_state := topology_hiding_state_of_leg(record, leg)) is not None
-        ):
+        if forwarding_state.topology_hiding_state is None and (hiding_state := read_hiding_state(party)) is not None:
             forwarding_state.topology_hiding_state = topology_hiding_state_after_transfer(hiding_state)
         translate_in_dialog_request_cseq(forwarding_state, partner)
 
@@ -303,24 +285,19 @@ class BridgeManager(BridgedCalls):
         bridged call.
         """
         dialog = self.dialog_tracker.match_dialog(response)
-        if dialog is None or not has_bridge_state(dialog.encoded_record):
+        if dialog is None or not dialog.has_bridge_state():
             return None
-        if response.cseq == read_invite_cseq(dialog.encoded_record) and dialog.from_caller:
+        if response.cseq == dialog.invite_cseq and dialog.from_caller:
             return None  # a response to the initial INVITE
-        partner, bridge = (self.find_dialog_bridged_to(dialog), read_bridge_state(dialog.encoded_record))
-        if partner is None or bridge is None or bool(bridge.has_caller_left) != dialog.from_caller:
+        partner = self.find_dialog_bridged_to(dialog)
+        if partner is None or dialog.sender().is_in_call:
             return None
-        record = partner.record()
-        from_caller = not partner.from_caller
-        leg = record.find_callee(current_callee_tag(partner)) or Leg()
-        recipient, sender = build_from_and_to_headers(record, leg, from_caller)
-        cseq = cseq_before_forwarding(
-            dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
-        )
+        recipient, sender = build_from_and_to_headers(partner.recipient())
+        cseq = cseq_before_forwarding(dialog.recipient(), response.cseq)
         values = {FROM: sender, TO: recipient, CSEQ: b"%d %b" % (cseq, response.cseq_method.encode())}
-        if record.call_id == response.call_id:
+        if partner.call_id == response.call_id:
             return copy_message_with_header_values(response, values)
-        message = copy_message_with_header_values(response, {**values, CALL_ID: record.call_id})
+        message = copy_message_with_header_values(response, {**values, CALL_ID: partner.call_id})
         address = self.worker.server_identity.listeners[0]
         hand_over = self.worker.hand_over_to_call_id_owner
         if hand_over is not None and hand_over(0, address.sockaddr, message.data):
@@ -333,9 +310,9 @@ class BridgeManager(BridgedCalls):
         `dialog` is the dialog in which the request arrived, or the bridged dialog that
         `find_dialog_bridged_to` returned for it.
         """
-        if not (may_be_transferred or has_bridge_state(dialog.encoded_record) or has_stored_sdp_origins(dialog)):
+        if not (may_be_transferred or dialog.has_bridge_state() or has_stored_sdp_origins(dialog)):
             return None
-        bridge, partner = (read_bridge_state(dialog.encoded_record), self.find_dialog_bridged_to(dialog))
+        bridge, partner = (dialog.bridge, self.find_dialog_bridged_to(dialog))
         if bridge is None or partner is None:
             return TransferableLegs(self.worker, self.dialog_tracker, dialog, (dialog, dialog))
         sender, receiver = dialog, partner
@@ -360,12 +337,8 @@ class BridgeManager(BridgedCalls):
         """Store the SDP that each party received in a bridged request and its 2xx."""
         partner = self.find_dialog_bridged_to(dialog)
         if partner is not None:
-            for call, is_caller, message in (
-                (dialog, not dialog.from_caller, request),
-                (partner, not partner.from_caller, response),
-            ):
-                end = CallPartyReference(call.key, call.did, current_callee_tag(call), is_caller)
-                store_sent_sdp(call, end, extract_sdp(message))
+            store_sent_sdp(dialog.recipient(), extract_sdp(request))
+            store_sent_sdp(partner.recipient(), extract_sdp(response))
 
     def is_being_transferred(self, key: bytes) -> bool:
         """Return True if the dialog `key` is bridged to another dialog in which a transfer is
@@ -375,7 +348,7 @@ class BridgeManager(BridgedCalls):
         """
         dialog = self.load_dialog(key)
         partner = None if dialog is None else self.find_dialog_bridged_to(dialog)
-        transfer_state = None if partner is None else read_transfer_state(partner.encoded_record)
+        transfer_state = None if partner is None else partner.transfer
         return transfer_state is not None and transfer_state.step in _SDP_RENEGOTIATION_STEPS
 
     # -- server-initiated actions -----------------------------------------------------------------
@@ -392,10 +365,10 @@ class BridgeManager(BridgedCalls):
 
         This is needed after a control command or a worker crash, for example.
         """
-        transfer_state = read_transfer_state(dialog.encoded_record)
+        transfer_state = dialog.transfer
         transfer = self.transfers.get(dialog.key)
         if transfer_state is None:
-            parking_state = read_parking_state(dialog.encoded_record)
+            parking_state = dialog.parking
             if parking_state is not None:
                 retrieve_or_recall_if_due(self, dialog, parking_state)
             return
@@ -491,7 +464,7 @@ class BridgeManager(BridgedCalls):
         if call_id != internal.call_id:
             internal = copy_message_with_header_values(internal, {CALL_ID: call_id})
         dialog = self.dialog_tracker.match_dialog(internal)
-        bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
+        bridge = None if dialog is None else dialog.bridge
         if dialog is not None and bridge is not None and self._is_orphaned_2xx(internal, dialog, bridge):
             self.send_ack_and_bye_for_unwanted_2xx(dialog.key, internal.to_tag)
             return True
@@ -511,7 +484,7 @@ class BridgeManager(BridgedCalls):
 
         A retransmission of that 2xx gets only the ACK.
         """
-        leg = dialog.record().find_callee(response.to_tag)
+        leg = dialog.find_party(response.to_tag)
         if leg is not None and leg.is_confirmed:
             self.send_ack_and_bye_for_unwanted_2xx(dialog.key, response.to_tag)
         else:
@@ -523,22 +496,21 @@ class BridgeManager(BridgedCalls):
         The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
         session timer and Contact of its 2xx are stored too. Return False for any other response.
         """
-        hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
+        hiding_state = read_hiding_state(dialog.sender())
         cseq = response.cseq + (0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller))
-        is_first = dialog.from_caller and cseq == read_invite_cseq(dialog.encoded_record)
+        is_first = dialog.from_caller and cseq == dialog.invite_cseq
         method = response.cseq_method
         if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
             return False
         calls = [item for item in (dialog, self.find_dialog_bridged_to(dialog)) if item is not None]
-        transfer_states = [read_transfer_state(item.encoded_record) for item in calls]
+        transfer_states = [item.transfer for item in calls]
         if method == "INVITE" and any(
             transfer_state is not None and transfer_state.step != STEP_CALLS_BRIDGED
             for transfer_state in transfer_states
         ):
             return False
-        end = CallPartyReference(dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller)
-        leg = dialog.record().find_callee(end.callee_tag) or Leg()
-        last_seed = via_branch_hash_input(end, method, last_sent_cseq(leg, end.is_caller))
+        party = dialog.recipient()
+        end, last_seed = party.reference, via_branch_hash_input(party, method, last_sent_cseq(party))
         # otherwise it is late or forged
         if response.branch == self.worker.branch_and_route_signer.via_branch_for_own_request(last_seed):
             update_dialog_from_reinvite_2xx(self, end, response)
@@ -553,7 +525,7 @@ class BridgeManager(BridgedCalls):
             return False
         if self.is_transfer_active(dialog.key, bridge.transfer_dialog_key):
             return False
-        since_ms = self.worker.wall_ms - dialog.record().answered_ms
+        since_ms = self.worker.wall_ms - dialog.answered_ms
         is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > _CALL_ORPHANED_AFTER_MS
         return is_waiting and 200 <= response.status < 300
 
@@ -565,7 +537,7 @@ class BridgeManager(BridgedCalls):
         server.
         """
         dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
-        transfer_state = None if dialog is None or not dialog.is_live else read_transfer_state(dialog.encoded_record)
+        transfer_state = None if dialog is None or not dialog.is_live else dialog.transfer
         if transfer_state is None or transfer_state.step in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
             return False
         return dialog_key in (transfer_call_key, transfer_state.target_call_key, transfer_state.moh_call_key)
@@ -581,7 +553,7 @@ class BridgeManager(BridgedCalls):
 
         Call this when the call ends, because the timekeeper resumes transfers only in live calls.
         """
-        state = read_transfer_state(dialog.encoded_record)
+        state = dialog.transfer
         if state and state.step == STEP_CALLS_BRIDGED and dialog.key not in self.transfers:
             self.continue_transfer_or_parking(dialog)
 
@@ -608,7 +580,7 @@ def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
 
     This applies to an INVITE that the server sent itself, such as the one to a transfer target.
     """
-    is_other_leg = bool(bridge.has_caller_left) and bridge.callee_tag not in (b"", current_callee_tag(dialog))
+    is_other_leg = bool(bridge.has_caller_left) and bridge.callee_tag not in (b"", dialog.sender().callee_tag)
     is_invite_2xx = response.cseq_method == "INVITE" and 200 <= response.status < 300
     return is_other_leg and is_invite_2xx and dialog.from_caller
 
@@ -629,6 +601,6 @@ def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeMana
     """Enable transfers and parking on a worker that tracks dialogs."""
     bridged_calls = worker.features[BridgeManager] = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
-        worker.features[CallTracker].bridged_calls = bridged_calls
+        worker.features[CallTracker].connect(bridged_calls.in_dialog_sender, bridged_calls)
     install_media_anchoring(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
     return bridged_calls

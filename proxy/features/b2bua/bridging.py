@@ -5,23 +5,13 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from proxy.dialog.bridge import (
-    STEP_CALLS_BRIDGED,
-    Bridge,
-    CallPartyReference,
-    TransferState,
-    adjust_cseq_offset_after_transfer,
-    confirm_leg,
-    last_received_cseq,
-    last_sent_cseq,
-    mark_party_as_having_left,
-    read_bridge_state,
-    store_transfer_state,
-)
+from proxy.dialog.bridge import STEP_CALLS_BRIDGED, Bridge, CallPartyReference, TransferState
+from proxy.dialog.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
+from proxy.dialog.cseq_shift import continue_cseq_after_transfer, last_sent_cseq
 from proxy.dialog.deadlines import next_dialog_timer_deadline
-from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.view import Party
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
@@ -54,7 +44,7 @@ def can_complete_bridging(transferee_call: Dialog, target_call: Dialog) -> bool:
 
 def _is_linked_to(call: Dialog, other_call: Dialog) -> bool:
     """Return True if the dialog record of `call` names `other_call` as its bridged call."""
-    bridge = read_bridge_state(call.encoded_record)
+    bridge = call.bridge
     return bridge is not None and bridge.bridged_dialog_key == other_call.key
 
 
@@ -67,7 +57,7 @@ def mark_transferee_and_target_as_bridged(
     target_call: Dialog,
 ) -> bool:
     """Store in the dialog records of the transferee and the transfer target that they are bridged
-    to each other. Return False if that was already done.
+    to each other. Return False if that was already done, or could not be stored.
 
     `dialog` is the call in which the transfer was requested. It differs from
     `transferee_call` if an earlier transfer has bridged the two.
@@ -76,26 +66,25 @@ def mark_transferee_and_target_as_bridged(
     replaced_end = CallPartyReference(
         state.target_call_key, target_call.did, state.target_call_callee_tag, not is_caller
     )
-    cseqs = (
-        _last_cseqs(transferee_call, transferee.callee_tag, transferee.is_caller),
-        _last_cseqs(target_call, state.target_call_callee_tag, is_caller),
-    )
+    cseqs = _last_cseqs(transferee_call.party(transferee)), _last_cseqs(target_call.party(state.target_endpoint))
     is_anchored = is_media_anchored(target_call) or is_media_anchored(transferee_call)
     flags = FLAG_USES_MEDIA_RELAY if is_anchored else 0
-    target_leg = _CallToBridge(replaced_end, target_call.record().unique_dialog_id.encode(), flags)
-    transferee_leg = _CallToBridge(transferee.opposite_party, transferee_call.record().unique_dialog_id.encode(), flags)
+    target_leg = _CallToBridge(replaced_end, target_call.unique_dialog_id.encode(), flags)
+    transferee_leg = _CallToBridge(transferee.opposite_party, transferee_call.unique_dialog_id.encode(), flags)
     link = partial(_store_bridge_partner, transfer)
-    if not _is_linked_to(transferee_call, target_call):
-        target_call.modify_record(
-            partial(link, call_party=replaced_end, partner=transferee_leg, cseq_pairs=cseqs[::-1])
-        )
-        if state.is_attended:
-            target_call.modify_record(partial(_finish_consultation_transfer, transfer_state=state))
-        if transferee.dialog_key != transfer.dialog_key:
-            other_end = transferee.opposite_party
-            transferee_call.modify_record(partial(link, call_party=other_end, partner=target_leg, cseq_pairs=cseqs))
 
-    def mark_bridged(record: DialogRecord, state: TransferState) -> bool:
+    def link_target_call(record: Dialog) -> bool:
+        is_linked = link(record, replaced_end, transferee_leg, cseqs[::-1])
+        return _finish_consultation_transfer(record, state) if state.is_attended else is_linked
+
+    if not _is_linked_to(transferee_call, target_call):
+        target_call.update(link_target_call)
+        if transferee.dialog_key != transfer.dialog_key and not target_call.commit_failed:
+            transferee_call.update(link, transferee.opposite_party, target_leg, cseqs)
+        if target_call.commit_failed or transferee_call.commit_failed:
+            return False
+
+    def mark_bridged(record: Dialog, state: TransferState) -> bool:
         if not apply_transfer_event(state, TransferEvent.LEGS_BRIDGED):
             return False
         state.target_sdp = b""
@@ -114,7 +103,7 @@ def mark_transferee_and_target_as_bridged(
 
 def _store_bridge_partner(
     transfer: PersistentTransfer,
-    record: DialogRecord,
+    record: Dialog,
     call_party: CallPartyReference,
     partner: _CallToBridge,
     cseq_pairs: _LastCseqsOfBridgedCalls,
@@ -127,21 +116,21 @@ def _store_bridge_partner(
     (last CSeq sent to a party, last CSeq received from it). The first pair is for the party that
     stays in this call, and the second for the party that stays in `partner`.
     """
-    leg = record.find_callee(call_party.callee_tag)
+    leg = record.find_party(call_party.callee_tag, not call_party.is_caller)
     if leg is None:
         return False
-    adjust_cseq_offset_after_transfer(leg, not call_party.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
+    continue_cseq_after_transfer(leg, cseq_pairs[0][0], cseq_pairs[1][1])
     mark_party_as_having_left(record, call_party, partner.transferor_endpoint, partner.cdr_call_id)
     record.flags |= partner.flags_to_copy_to_other_call
     if call_party.is_caller:
-        confirm_leg(leg, record)
+        confirm_leg(leg)
     record.next_check_at = next_dialog_timer_deadline(
         record, transfer.worker.wall, transfer.in_dialog_sender.timer_settings
     )
     return True
 
 
-def _finish_consultation_transfer(record: DialogRecord, transfer_state: TransferState) -> bool:
+def _finish_consultation_transfer(record: Dialog, transfer_state: TransferState) -> bool:
     """Mark an attended transfer as successful in the dialog record of its consultation call.
 
     The consultation call is the call between the transferor and the transfer target. When its
@@ -163,7 +152,6 @@ def _finish_consultation_transfer(record: DialogRecord, transfer_state: Transfer
     return True
 
 
-def _last_cseqs(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
+def _last_cseqs(party: Party) -> tuple[int, int]:
     """Return the last CSeq sent to a party and the last CSeq received from it."""
-    leg = dialog.record().find_callee(tag) or Leg()
-    return last_sent_cseq(leg, is_caller), last_received_cseq(leg, is_caller)
+    return last_sent_cseq(party), party.cseq

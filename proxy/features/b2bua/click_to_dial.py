@@ -17,16 +17,9 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
-from proxy.dialog.bridge import (
-    CallPartyReference,
-    TransferState,
-    confirm_leg,
-    last_sent_cseq,
-    mark_party_as_having_left,
-    read_transfer_state,
-    store_transfer_state,
-)
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.bridge import CallPartyReference, TransferState
+from proxy.dialog.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
+from proxy.dialog.cseq_shift import last_sent_cseq
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.b2bua.bridged_media import copy_message_with_header_values
@@ -104,14 +97,13 @@ class _ClickToCall(Transfer):
                 self.ack_request.send()
             return
         self.target_to_tag = tag
-        record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.find_callee(tag)
-        if dialog is None or record is None or leg is None or not (extract_sdp(response) or self.own_offer):
+        leg = None if dialog is None else dialog.find_party(tag)
+        if dialog is None or leg is None or not (extract_sdp(response) or self.own_offer):
             self.ack_request = self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(self.dialog_key, tag)
             self.close()
             return
-        cseq, offer = last_sent_cseq(leg, False), extract_sdp_to_store(response)
-        transfer_state = read_transfer_state(dialog.encoded_record)
+        cseq, offer = last_sent_cseq(leg), extract_sdp_to_store(response)
+        transfer_state = dialog.transfer
         if self.own_offer or (transfer_state is not None and transfer_state.needs_transferee_offer and offer):
             self._call_second_party(cseq, b"", offer)
             return
@@ -131,8 +123,8 @@ class _ClickToCall(Transfer):
         if dialog is None:
             return
 
-        def begin_transfer(record: DialogRecord) -> bool:
-            leg = record.find_callee(tag)
+        def begin_transfer(record: Dialog) -> bool:
+            leg = record.find_party(tag)
             if leg is None or not record.transfer_state:
                 return False
             transfer_state = TransferState.decode(TransferState.decode(record.transfer_state).follow_up_transfer)
@@ -142,13 +134,13 @@ class _ClickToCall(Transfer):
             else:
                 transfer_state.interim_answer_sdp, transfer_state.interim_ack_cseq = sdp_answer, cseq
             leg.sdp = offer
-            confirm_leg(leg, record)
+            confirm_leg(leg)
             mark_party_as_having_left(record, CallPartyReference(record.key, b"", tag, True))
             store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
 
-        if dialog.modify_record(begin_transfer):
+        if dialog.update(begin_transfer):
             if sdp_answer or self.own_offer:
                 end = CallPartyReference(self.dialog_key, b"", tag, False)
                 self.ack_request = self.bridged_calls.build_ack(end, cseq, sdp_answer)

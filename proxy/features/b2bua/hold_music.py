@@ -21,12 +21,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.client_request import AckRequest
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState, confirm_leg, last_sent_cseq
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.bridged import confirm_leg
+from proxy.dialog.cseq_shift import last_sent_cseq
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import is_hold_offer
 from proxy.features.b2bua.bridged_media import has_media_relay
-from proxy.features.b2bua.leg_sdp import on_message_from_leg, party_tag
+from proxy.features.b2bua.leg_sdp import on_message_from_leg
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
@@ -152,19 +153,12 @@ class MusicOnHold(TimerOwner):
             self.media_server_ack = self._reject_late_2xx(response)
             self.continue_without_music_server()
             return
-        cseq = [0]
-
-        def confirm_server_leg(record: DialogRecord) -> bool:
-            leg = record.find_callee(self.media_server_tag)
-            if leg is not None:
-                confirm_leg(leg, record)
-                cseq[0] = last_sent_cseq(leg, False)
-            return leg is not None
-
-        if dialog.modify_record(confirm_server_leg):
-            end = CallPartyReference(self.media_server_dialog_key, b"", self.media_server_tag, False)
+        server = dialog.find_party(self.media_server_tag)
+        if server is not None:
+            server.update_or_retry(confirm_leg)
+            end = server.reference
             on_message_from_leg(self.bridged_calls.dialog_tracker, end, response)
-            self.media_server_ack = self.bridged_calls.send_ack(end, cseq[0], sdp_answer)
+            self.media_server_ack = self.bridged_calls.send_ack(end, last_sent_cseq(server), sdp_answer)
             self.transferee_sdp = sdp_answer or raw_sdp
             self.worker.transaction_layer.timers.start(self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0)
 
@@ -328,9 +322,7 @@ class MusicOnHold(TimerOwner):
             return False
         offer = reusable_sdp_offer(party.dialog, self.transferee)
         if offer and has_media_relay(party.dialog) and not self.is_bridged:  # it has yet to pass this relay
-            offer = without_direction(
-                load_media_session(party.dialog).negotiated_sdp_from(party_tag(party.dialog, self.transferee))
-            )
+            offer = without_direction(load_media_session(party.dialog).negotiated_sdp_from(party.tag))
         if not offer:
             return False
         call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)

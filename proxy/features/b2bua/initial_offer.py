@@ -10,7 +10,6 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.leg_sdp import party_tag
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session, store_media_session
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.media.session import MediaSession
@@ -28,7 +27,7 @@ def guess_target_profiles(worker: WorkerContext, dialog: Dialog, transferee: Cal
     """
     session = load_media_session(dialog)
     own, peer = (
-        _srtp_profile_name(session.sdp_from(party_tag(dialog, party)))
+        _srtp_profile_name(session.sdp_from(dialog.party(party).tag))
         for party in (transferee, transferee.opposite_party)
     )
     if session.caller_media_profile or session.callee_media_profile or not (own or peer):

@@ -12,10 +12,7 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_field
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.sdp_origin import (
     has_server_sent_sdp,
     read_stream_outline,
@@ -24,7 +21,6 @@ from proxy.features.b2bua.sdp_origin import (
     store_stream_outline,
 )
 from proxy.features.media.anchoring import load_media_session
-from proxy.features.media.commands import dialog_caller_tag
 from proxy.features.media.receiving_leg import CallLegs, MessageEditor, ReceivingLeg
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -72,23 +68,11 @@ def on_message_from_leg(tracker: DialogTracker, sender: CallPartyReference, mess
 
 def _streams_of_leg(dialog: Dialog, party: CallPartyReference) -> bytes:
     """Return an SDP or an outline with all m= lines of a party's session. Their number never decreases."""
-    leg = find_leg_of_party(dialog.record(), party)
     known = [read_stream_outline(dialog, party, name) for name in (PARTY_RESPONSE, PARTY_REQUEST)]
-    known.append(b"" if leg is None else outline_streams(leg.sdp))
-    return load_media_session(dialog).sdp_from(party_tag(dialog, party)) or max(
+    known.append(outline_streams(dialog.party(party).sdp))
+    return load_media_session(dialog).sdp_from(dialog.party(party).tag) or max(
         known, key=lambda text: text.count(b"m=")
     )
-
-
-def party_tag(dialog: Dialog, party: CallPartyReference) -> bytes:
-    """Return the From or To tag that identifies a party of `dialog`."""
-    return dialog_caller_tag(dialog) if party.is_caller else party.callee_tag
-
-
-def party_of(dialog: Dialog, is_caller: bool) -> CallPartyReference:
-    """Return the caller or the callee of the leg that `dialog` refers to."""
-    tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-    return CallPartyReference(dialog.key, dialog.did, tag, is_caller)
 
 
 class TransferableLegs(CallLegs):
@@ -103,7 +87,7 @@ class TransferableLegs(CallLegs):
     ) -> None:
         super().__init__(worker, dialog)
         self.tracker, self.calls = tracker, calls
-        self.parties = party_of(calls[0], calls[0].from_caller), party_of(calls[1], not calls[1].from_caller)
+        self.parties = calls[0].sender().reference, calls[1].recipient().reference
 
     def route_message(self, message: Message, address: Address | None) -> ReceivingLeg:
         """Note the sender's m= lines, and return the leg that gets the message."""

@@ -13,19 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.request import ServerRequest
-from proxy.dialog.bridge import (
-    CallPartyReference,
-    ParkingState,
-    is_party_still_in_call,
-    read_parking_state,
-    recompute_bridge_flag,
-)
-from proxy.dialog.deadlines import TRANSFER_RECHECK_INTERVAL_S, is_parked_call_unacked
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.bridge import CallPartyReference, ParkingState
+from proxy.dialog.bridged import recompute_bridge_flag
+from proxy.dialog.deadlines import is_parked_call_unacked
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG_INDEX
+from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
-from proxy.dialog.record import read_leg_field
+from proxy.dialog.view import Party
 from proxy.features.b2bua.leg_sdp import session_of
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, wrap_sdp_in_synthetic_request
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
@@ -71,7 +65,7 @@ class CallParkingUas:
         parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
-        dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
+        dialog.update(store_parking_state, parking_state)
 
     def answer_call(self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState) -> None:
         """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked call."""
@@ -147,7 +141,7 @@ class CallParkingUas:
         def send_response(party: CallPartyReference, response: Message) -> None:
             respond(response)
             if (call := self.bridged_calls.load_dialog(party.dialog_key)) is not None:
-                store_sent_sdp(call, party, extract_sdp(response))
+                store_sent_sdp(call.party(party), extract_sdp(response))
 
         produce_sdp(self.worker, legs.route_message(request.message, None), request.message, build_response)
 
@@ -155,7 +149,7 @@ class CallParkingUas:
         self, request: Message, offer: bytes, local_dialog: Dialog, listener: int, our_name: bytes = b""
     ) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
-        parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
+        parking_state = local_dialog.parking or ParkingState()
         identity, media = self.worker.server_identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, our_name), b""
         headers += B2BUA_ALLOW_LINE + parking_state.connected_identity_header
@@ -199,34 +193,32 @@ class CallParkingUas:
         """Return True if the ACK for this server's 2xx was lost in a worker crash, and no worker is
         retransmitting that 2xx.
         """
-        record = dialog.record()
-        invite_key = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
-        since_s = (self.worker.wall_ms - record.answered_ms) / 1000
+        invite_key = b"%b %b %d" % (dialog.call_id, dialog_caller_tag(dialog), dialog.invite_cseq)
+        since_s = (self.worker.wall_ms - dialog.answered_ms) / 1000
         is_late = TRANSFER_RECHECK_INTERVAL_S <= since_s < self.worker.transaction_layer.transaction_timeout_s
         return (
-            is_parked_call_unacked(record, parking_state) and is_late and invite_key not in self.unacked_2xx_responses
+            is_parked_call_unacked(dialog, parking_state) and is_late and invite_key not in self.unacked_2xx_responses
         )
 
     # -- server-generated requests to the built-in UAS --------------------------------------------
 
     def on_server_generated_request(
         self,
-        record: DialogRecord,
-        leg: Leg,
+        callee: Party,
         method: str,
         cseq: int,
         body: bytes,
         on_response: ResponseHandler | None = None,
     ) -> None:
         """Handle a server-generated request to the built-in UAS; `on_response` receives the response."""
-        dialog = self.bridged_calls.load_dialog(record.key)
-        parking_state = None if dialog is None else read_parking_state(dialog.encoded_record)
+        dialog = self.bridged_calls.load_dialog(callee.dialog.key)
+        parking_state = None if dialog is None else dialog.parking
         if dialog is None or parking_state is None:
             return
         if method == "ACK":
             self.continue_after_local_answer(dialog)
         elif method == "INVITE" and on_response is not None:
-            message = wrap_sdp_in_synthetic_request(record, leg, False, method, cseq, body)
+            message = wrap_sdp_in_synthetic_request(callee, method, cseq, body)
             on_response(self.build_200(message, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
@@ -238,7 +230,7 @@ class CallParkingUas:
 
         This runs after the server itself has answered the call as the UAS.
         """
-        parking_state = read_parking_state(dialog.encoded_record)
+        parking_state = dialog.parking
         if parking_state is not None and parking_state.retrieved_call_key:
             self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
         elif MediaAnchor in self.worker.features and parking_state is not None and parking_state.slot:
@@ -286,7 +278,7 @@ def _invite_key(message: Message) -> bytes:
     return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
 
-def store_parking_state(record: DialogRecord, parking_state: ParkingState | None) -> bool:
+def store_parking_state(record: Dialog, parking_state: ParkingState | None) -> bool:
     """Store the parking state in a dialog record; None clears it."""
     record.parking_state = b"" if parking_state is None else parking_state.encode()
     recompute_bridge_flag(record)
@@ -295,7 +287,7 @@ def store_parking_state(record: DialogRecord, parking_state: ParkingState | None
 
 def release_parking_slot(dialog: Dialog) -> None:
     """Mark a call as no longer parked, so that its parking slot can be used again."""
-    dialog.modify_record(partial(store_parking_state, parking_state=None))
+    dialog.update(store_parking_state, None)
     for name, value in dialog.profiles():
         if name == PARKED_CALLS_PROFILE:
             dialog.leave_profile(name, value)
@@ -307,10 +299,4 @@ def has_local_callee(dialog: Dialog) -> bool:
 
     The result is False once a transfer has replaced this server as the callee.
     """
-    parking_state = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
-    if (
-        parking_state is None
-        or read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX) != parking_state.local_to_tag
-    ):
-        return False
-    return is_party_still_in_call(dialog.record(), False)
+    return dialog.recipient().is_local and dialog.recipient().is_in_call

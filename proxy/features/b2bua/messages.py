@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.local_requests import (
     HeadersAndBody,
     build_in_dialog_request,
     in_dialog_destination_of,
 )
+from proxy.dialog.view import Party
 from proxy.sip.message import Message, parse
 
 GLARE_BACKOFF_S: Final = 2.1  # delay before retrying a re-INVITE after glare (§14.1)
@@ -18,14 +18,7 @@ B2BUA_ALLOW_LINE: Final = b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, PRACK, INF
 _DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
-def wrap_sdp_in_synthetic_request(
-    record: DialogRecord, leg: Leg, to_caller: bool, method: str, cseq: int, body: bytes
-) -> Message:
+def wrap_sdp_in_synthetic_request(party: Party, method: str, cseq: int, body: bytes) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""
-    party = record.caller if to_caller else leg
-    content = HeadersAndBody(b"", body)
-    return parse(
-        build_in_dialog_request(
-            record, leg, to_caller, method, cseq, in_dialog_destination_of(party), _DUMMY_VIA, content
-        )
-    )
+    destination = in_dialog_destination_of(party.contact, party.route_set, party.nat_address)
+    return parse(build_in_dialog_request(party, method, cseq, destination, _DUMMY_VIA, HeadersAndBody(b"", body)))

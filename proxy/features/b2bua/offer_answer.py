@@ -22,7 +22,6 @@ from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.attended_transfer import is_hold_offer
 from proxy.features.b2bua.bridged_media import has_media_relay, move_link, sdp_after_relay
 from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
 from proxy.sip.message import Message
@@ -41,13 +40,11 @@ _MAX_SDP_RENEGOTIATIONS: Final = 4
 
 def reusable_sdp_offer(dialog: Dialog, call_party: CallPartyReference) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
-    record = dialog.record()
     if has_media_relay(dialog):
         # The relay's ports for an encrypted peer are provisional: the link will get its own.
         text = as_plain_rtp(sdp_after_relay(dialog, call_party))
     else:
-        party_leg = find_leg_of_party(record, call_party)
-        text = b"" if party_leg is None else party_leg.sdp
+        text = dialog.party(call_party).sdp
     addresses = parse_sdp(text).addresses
     if not addresses or _SRTP_ICE_ATTRIBUTE_PATTERN.search(text) or not set(addresses).isdisjoint(NULL_ADDRESSES):
         return b""

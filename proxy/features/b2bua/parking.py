@@ -11,25 +11,13 @@ parked party's media address has changed.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
-from proxy.dialog.bridge import (
-    STEP_AWAITING_TARGET_OFFER,
-    CallPartyReference,
-    ParkingState,
-    TransferState,
-    is_party_still_in_call,
-    read_bridge_state,
-    read_parking_state,
-    read_transfer_state,
-    store_transfer_state,
-)
+from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, ParkingState, TransferState
+from proxy.dialog.bridged import store_transfer_state
 from proxy.dialog.deadlines import confirm_dialog_without_ack
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import caller_account
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT
@@ -38,7 +26,6 @@ from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.bridged_media import has_media_relay
 from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.leg_sdp import party_of
 from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
@@ -80,7 +67,7 @@ def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: byte
     recall_at = request.worker.wall + seconds
     parking_state = ParkingState(b"", aor, seconds, recall_at, recall_uri)
     if music:
-        dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
+        dialog.update(store_parking_state, parking_state)
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
@@ -103,7 +90,7 @@ def transfer_caller_when_callee_hangs_up(request: ProxyRequest, uri: bytes) -> N
             expires_at=request.worker.wall + _INFINITE_RECALL_TIMEOUT_S,
             recall_uri=uri,
         )
-        dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
+        dialog.update(store_parking_state, parking_state)
 
 
 async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
@@ -192,24 +179,24 @@ def find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | None
             dialog = bridged_calls.load_dialog(name)
             if dialog is None or not dialog.is_live:
                 continue
-            if not (store.rules.is_anycast_cluster or store.is_owned_by_this_node(dialog.encoded_record)):
+            if not (store.rules.is_anycast_cluster or dialog.is_owned()):
                 continue
-            parking_state = read_parking_state(dialog.encoded_record)
+            parking_state = dialog.parking
             if parking_state is None or parking_state.slot != slot:
                 continue
-            transfer_state = read_transfer_state(dialog.encoded_record)
+            transfer_state = dialog.transfer
             if transfer_state is not None and not transfer_state.has_replaced_consultation_caller(name):
                 continue
             # otherwise it is still ringing at the media server
-            if _callee_tag_of_parked_call(dialog.record(), parking_state):
+            if _callee_tag_of_parked_call(dialog, parking_state):
                 return dialog
     return None
 
 
 def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> bool:
     """Return True if a call is being parked by a transfer that has not completed yet."""
-    transfer_state = read_transfer_state(dialog.encoded_record)
-    bridge = read_bridge_state(dialog.encoded_record)
+    transfer_state = dialog.transfer
+    bridge = dialog.bridge
     if transfer_state is not None:
         return transfer_state.has_replaced_consultation_caller(dialog.key)
     if bridge is None:
@@ -223,9 +210,9 @@ def _parked_party_sdp(bridged_calls: BridgeManager, parked_dialog: Dialog) -> by
     """Return the parked party's latest SDP as an offer for another call; empty if it is not reusable."""
     partner = None if has_media_relay(parked_dialog) else bridged_calls.find_dialog_bridged_to(parked_dialog)
     if partner is not None:  # the SDP in the call to the slot may be the transferor's
-        return reusable_sdp_offer(partner, party_of(partner, not partner.from_caller))
-    parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
-    tag = _callee_tag_of_parked_call(parked_dialog.record(), parking_state)
+        return reusable_sdp_offer(partner, partner.recipient().reference)
+    parking_state = parked_dialog.parking or ParkingState()
+    tag = _callee_tag_of_parked_call(parked_dialog, parking_state)
     return reusable_sdp_offer(parked_dialog, CallPartyReference(parked_dialog.key, parked_dialog.did, tag, True))
 
 
@@ -237,7 +224,7 @@ def retrieve_or_recall_if_due(bridged_calls: BridgeManager, dialog: Dialog, park
     (recall), or ended if there is no recall target.
     """
     if bridged_calls.uas_for_call_parking.has_missed_ack(dialog, parking_state):
-        dialog.modify_record(_confirm_dialog_without_ack)
+        dialog.update(confirm_dialog_without_ack)
         bridged_calls.uas_for_call_parking.continue_after_local_answer(dialog)
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
@@ -249,19 +236,13 @@ def retrieve_or_recall_if_due(bridged_calls: BridgeManager, dialog: Dialog, park
         bridged_calls.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
-def _confirm_dialog_without_ack(record: DialogRecord) -> bool:
-    """Mark a dialog as confirmed although its ACK was never seen."""
-    confirm_dialog_without_ack(record)
-    return True
-
-
 def start_parking_recall(bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState) -> bool:
     """Ring back after a parking timeout: transfer the parked caller to the recall URI, by default
     the user who parked the call.
 
     Return False if there is no such target.
     """
-    target = parking_state.recall_uri or (parking_state.slot and uri_of_user_who_parked(dialog.record()))
+    target = parking_state.recall_uri or (parking_state.slot and uri_of_user_who_parked(dialog))
     wall = bridged_calls.worker.wall
     if not target:
         return False
@@ -269,41 +250,39 @@ def start_parking_recall(bridged_calls: BridgeManager, dialog: Dialog, parking_s
     token = bridged_calls.worker.branch_and_route_signer.via_branch_for_own_request(branch_seed)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
-    call_party = CallPartyReference(
-        dialog.key, dialog.did, _callee_tag_of_parked_call(dialog.record(), parking_state), False
-    )
+    call_party = CallPartyReference(dialog.key, dialog.did, _callee_tag_of_parked_call(dialog, parking_state), False)
     transfer_state = make_server_initiated_transfer(
         call_party, target, token, parking_state.slot or _REDIRECT_ON_CALLEE_HANG_UP_LABEL
     )
     parking_state.expires_at = wall + parking_state.recall_after_s
 
-    def store_recall(record: DialogRecord) -> bool:
+    def store_recall(record: Dialog) -> bool:
         if record.transfer_state or not record.parking_state:
             return False
         record.parking_state, record.next_check_at = parking_state.encode(), wall
         store_transfer_state(record, transfer_state)
         return True
 
-    if dialog.modify_record(store_recall):
+    if dialog.update(store_recall):
         bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     return True
 
 
-def _callee_tag_of_parked_call(record: DialogRecord, parking_state: ParkingState) -> bytes:
+def _callee_tag_of_parked_call(record: Dialog, parking_state: ParkingState) -> bytes:
     """Return the To tag of a parked call. The tag is this server's if it answered the call itself,
     and otherwise that of the music-on-hold server.
     """
     return parking_state.local_to_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
-def uri_of_user_who_parked(record: DialogRecord) -> bytes:
+def uri_of_user_who_parked(record: Dialog) -> bytes:
     """Return the URI of the user who parked a call; empty if unknown or parked by a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
-    if is_party_still_in_call(record, True):
+    if record.caller.is_in_call:
         return b""
     # in an attended transfer, the transferor is the one who called the slot
-    account = caller_account(record)
+    account = record.account
     return b"sip:" + account if account else record.from_uri
 
 
@@ -313,11 +292,11 @@ def _bridge_parked_call(bridged_calls: BridgeManager, dialog: Dialog, parking_st
     If the parked call is no longer available, the retrieving call is ended.
     """
     parked_call = bridged_calls.load_dialog(parking_state.retrieved_call_key)
-    parked_state = None if parked_call is None else read_parking_state(parked_call.encoded_record)
+    parked_state = None if parked_call is None else parked_call.parking
     if parked_call is not None and parked_call.is_live and parked_state is not None:
         if _is_parking_in_progress(bridged_calls, parked_call):
             return  # the retrieving call stays due and is retried
-        tag = _callee_tag_of_parked_call(parked_call.record(), parked_state)
+        tag = _callee_tag_of_parked_call(parked_call, parked_state)
         transfer_state = TransferState(
             STEP_AWAITING_TARGET_OFFER, callee_tag=tag, suppress_notify=1, is_attended=1, target_call_key=dialog.key
         )
@@ -326,14 +305,14 @@ def _bridge_parked_call(bridged_calls: BridgeManager, dialog: Dialog, parking_st
         transfer_state.target_sdp = parking_state.offer_sdp
         transfer_state.sdp_offered_to_target = parking_state.answer_sdp
 
-        def store_transfer(record: DialogRecord) -> bool:
+        def store_transfer(record: Dialog) -> bool:
             if record.transfer_state:
                 return TransferState.decode(record.transfer_state).target_call_key == dialog.key
             record.next_check_at = bridged_calls.worker.wall
             store_transfer_state(record, transfer_state)
             return True
 
-        if parked_call.modify_record(store_transfer):
+        if parked_call.update(store_transfer):
             bridged_calls.notify_owning_worker(parked_call.key)
             return
     bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
@@ -348,10 +327,10 @@ def _bridge_consultation_call(bridged_calls: BridgeManager, dialog: Dialog, park
     state.target_call_callee_tag = parking_state.consultation_callee_tag
     parking_state.retrieved_call_key = b""  # if the transfer fails, the call ends as an expired parked call
 
-    def store_transfer(record: DialogRecord) -> bool:
+    def store_transfer(record: Dialog) -> bool:
         record.parking_state, record.next_check_at = parking_state.encode(), bridged_calls.worker.wall
         store_transfer_state(record, state)
         return True
 
-    if dialog.modify_record(store_transfer):
+    if dialog.update(store_transfer):
         bridged_calls.notify_owning_worker(dialog.key)

@@ -8,7 +8,7 @@ from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.user import User
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE
@@ -171,7 +171,7 @@ def has_refer_sub_false(refer: Message) -> bool:
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def transferee_name_addr(refer: Message, record: DialogRecord, call_party: CallPartyReference) -> bytes:
+def transferee_name_addr(refer: Message, record: Dialog, call_party: CallPartyReference) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if call_party.is_caller else record.to_uri
@@ -252,13 +252,3 @@ def build_refer_notify_headers_and_body(
     state = b"terminated;reason=noresource" if terminates_subscription else b"active;expires=300"
     headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (refer_cseq, state)
     return headers, b"SIP/2.0 %b\r\n" % status_and_reason
-
-
-def find_leg_of_party(record: DialogRecord, call_party: CallPartyReference) -> Leg | None:
-    """Return the `Leg` of the party, caller or callee, that `call_party` identifies in the dialog record.
-
-    Return None, even for the caller, if the record has no callee with the To tag
-    `call_party.callee_tag`.
-    """
-    leg = record.find_callee(call_party.callee_tag)
-    return record.caller if leg is not None and call_party.is_caller else leg

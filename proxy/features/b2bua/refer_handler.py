@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Collection, Coroutine, Generator
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
@@ -17,6 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
+from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
@@ -24,21 +24,13 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     CallPartyReference,
     TransferState,
-    mark_party_as_having_left,
-    read_bridge_state,
-    read_transfer_state,
 )
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.bridged import mark_party_as_having_left
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import extract_user_at_host
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import (
-    FLAG_B2BUA,
-    FLAG_KEEP_CONTACT_USER,
-    TopologyHidingState,
-    topology_hiding_state_of_leg,
-)
+from proxy.dialog.topology_hiding import FLAG_B2BUA, FLAG_KEEP_CONTACT_USER, TopologyHidingState, read_hiding_state
+from proxy.dialog.view import Party
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
@@ -46,7 +38,6 @@ from proxy.features.b2bua.attended_transfer import (
     cancel_ringing_consultation_call,
     find_consultation_call,
 )
-from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
@@ -60,7 +51,6 @@ from proxy.features.b2bua.refer import (
     build_target_invite,
     decode_billed_user,
     derive_dialog_key_for_new_call,
-    find_leg_of_party,
     has_refer_sub_false,
     is_sip_uri,
     parse_refer_to,
@@ -74,7 +64,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.gateway_legs import poses_as_gateway
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.gateways.failover import find_source_gateway
-from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
+from proxy.features.toll_fraud.parties import local_aor, verified_aor
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.features.toll_fraud.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
@@ -184,7 +174,7 @@ class AcceptedTransfer:
                 music_on_hold.continue_without_music_server()
             return
         handler.set_transfer_state_fields(moh_call_key=key)
-        record = transferee_call.record()
+        record = transferee_call
         handler.music_on_hold = music_on_hold
 
         def invite_media_server(offer: bytes) -> None:
@@ -300,9 +290,9 @@ def _registered_user_of_sender(request: ProxyRequest) -> User | None:
     dialog record. Return None if there is no such user.
     """
     dialog = request.dialog
-    if dialog is None or dialog.callee_leg_offset < 0:
+    if dialog is None or not dialog.has_leg():
         return None
-    aor = find_sender_and_receiver(request.worker, dialog)[0].aor
+    aor = verified_aor(request.worker, dialog.sender())
     return user_for_aor(request.worker, aor) if aor else None
 
 
@@ -337,18 +327,17 @@ def _start_transfer(
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
-    bridge = read_bridge_state(dialog.encoded_record)
-    if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
+    if not dialog.sender().is_in_call:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
-    state = read_transfer_state(dialog.encoded_record)
+    state = dialog.transfer
     if state is not None and state.refer_request != refer.data:
         request.reply(491)
         return None
     if state is None:
         state = transfer_state
         _fill_state_from_refer(state, request, dialog, refer_target, user, call_party)
-        if not dialog.modify_record(partial(bridged_calls.store_transfer_and_update_timers, transfer_state=state)):
+        if not dialog.update(bridged_calls.store_transfer_and_update_timers, state):
             request.reply(503)
             return None
         worker.counters.add(CALL_TRANSFERS_STARTED, 1)
@@ -383,7 +372,7 @@ def _fill_state_from_refer(
     transfer_state.refer_source = request.source.sockaddr
     transfer_state.refer_listener_id = request.listener
     transfer_state.callee_tag, transfer_state.transferor_is_caller = (
-        current_callee_tag(dialog),
+        dialog.sender().callee_tag,
         int(dialog.from_caller),
     )
     transfer_state.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
@@ -412,11 +401,10 @@ def prepare_call_to_transfer_target(
     same INVITE is built again.
     """
     transferee = find_transferee(dialog, transfer_state)
-    transferee_call = bridged_calls.load_dialog(transferee.dialog_key)
-    record = None if transferee_call is None else transferee_call.record()
-    party_leg = None if record is None else find_leg_of_party(record, transferee)
-    if transferee_call is None or record is None or party_leg is None:
+    party = bridged_calls.find_party(transferee)
+    if party is None:
         return None
+    transferee_call = party.dialog
     if transfer_state.interim_answer_sdp:
         bridged_calls.send_ack(transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp)
     elif transfer_state.first_party_ack_cseq:
@@ -429,15 +417,14 @@ def prepare_call_to_transfer_target(
         transfer.set_transfer_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
-    headers = _referred_by_and_diversion_lines(bridged_calls.worker, transfer_state, user, record, transferee)
+    headers = _referred_by_and_diversion_lines(bridged_calls.worker, transfer_state, user, party)
     headers += transfer_state.refer_to_headers
     invite = _build_transfer_invite(
         bridged_calls.worker, transfer_state, transferee, transferee_call, key, refer_target, offer, headers
     )
-    address = record.source if transferee.is_caller else party_leg.destination
     # with a media relay, the relay receives the SDP instead
-    receiver = None if has_media_relay(transferee_call) else parse_stored_address(address)
-    caller = verified_party_uri(bridged_calls.worker, record, party_leg, transferee.is_caller)
+    receiver = None if has_media_relay(transferee_call) else parse_stored_address(party.address)
+    caller = verified_party_uri(bridged_calls.worker, party)
     accepted = AcceptedTransfer(
         transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0), caller
     )
@@ -448,11 +435,7 @@ def prepare_call_to_transfer_target(
 
 
 def _referred_by_and_diversion_lines(
-    worker: WorkerContext,
-    transfer_state: TransferState,
-    user: User | None,
-    record: DialogRecord,
-    transferee: CallPartyReference,
+    worker: WorkerContext, transfer_state: TransferState, user: User | None, transferee: Party
 ) -> bytes:
     """Return the Referred-By and Diversion lines for the INVITE to a transfer target.
 
@@ -465,9 +448,7 @@ def _referred_by_and_diversion_lines(
         return build_referred_by_and_diversion(refer, user, worker.registrar.rules.domains)
     if user is None:
         return b""
-    caller = record.from_uri if transferee.is_caller else record.to_uri
-    leg = record.find_callee(transferee.callee_tag) or Leg()
-    diverter_aor = find_dialog_party(worker, record, leg, transferee.is_caller).aor
+    caller, diverter_aor = transferee.uri, verified_aor(worker, transferee)
     is_party = user.aor in (diverter_aor, local_aor(worker, caller), local_aor(worker, transfer_state.target))
     return b"" if is_party else build_diversion_header_line(build_aor_uri(user))
 
@@ -487,8 +468,8 @@ def _build_transfer_invite(
     `dialog` is the transferee's existing call, and `key` is the dialog key of the new call. `offer`
     is the SDP, which may be empty, and `headers` are extra header lines.
     """
-    refer, record = parse(transfer_state.refer_request), dialog.record()
-    identity = stored_caller_id_headers(dialog, transferee)
+    refer, party = parse(transfer_state.refer_request), dialog.party(transferee)
+    identity = stored_caller_id_headers(party)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
     if has_privacy_header(identity) and not worker.server_identity.is_ours(parse_uri(refer_target.uri)):
         identity = strip_identity_headers(identity)
@@ -497,17 +478,16 @@ def _build_transfer_invite(
     local_hostport = worker.server_identity.contact_address(transfer_state.refer_listener_id, b"").partition(b";")[0]
     branch = _via_branch_from_refer(worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music ")
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
-    party_leg = find_leg_of_party(record, transferee) or Leg()
-    name = transferee_name_addr(refer, record, transferee)
-    return parse(build_target_invite(refer_target, key, name, headers + identity, party_leg.contact, via, offer))
+    name = transferee_name_addr(refer, dialog, transferee)
+    return parse(build_target_invite(refer_target, key, name, headers + identity, party.contact, via, offer))
 
 
-def _inherited_topology_hiding(record: DialogRecord, call_party: CallPartyReference) -> TopologyHidingState | None:
+def _inherited_topology_hiding(record: Dialog, call_party: CallPartyReference) -> TopologyHidingState | None:
     """Return the topology hiding state for the call to a transfer target, or None if the existing
     call in `record` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
     flags are copied from that call.
     """
-    hiding_state = topology_hiding_state_of_leg(record, record.find_callee(call_party.callee_tag) or Leg())
+    hiding_state = read_hiding_state(record.party(call_party))
     if hiding_state is None:
         return None
     return TopologyHidingState(
@@ -558,22 +538,22 @@ def _track_transfer_call(
         user.aor if user else extract_user_at_host(parse(transfer_state.refer_request).from_uri)
     )
 
-    def store_transferor(record: DialogRecord) -> bool:
+    def store_transferor(record: Dialog) -> bool:
         mark_party_as_having_left(record, CallPartyReference(record.key, dialog.did, b"", True), transfer_call_key=key)
         record.transferred_by = transferor
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
-    is_stored = dialog.modify_record(store_transferor)
+    is_stored = bool(dialog.update(store_transferor))
     prepare_conversion_of_offer(call.worker, dialog, call.message, profile_guesses)
-    if calls.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
-        calls.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
+    if calls.failover.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
+        calls.failover.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
     return is_stored
 
 
 def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     """Return the transfer state stored in a dialog record; None if no transfer is in progress."""
-    return None if dialog is None else read_transfer_state(dialog.encoded_record)
+    return None if dialog is None else dialog.transfer
 
 
 class _PolicySwitchToInvite(AsyncOperation):

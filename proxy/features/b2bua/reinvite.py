@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.client_request import AckRequest
 from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.nat import is_private_address, nat_address_for_contact
 from proxy.dialog.route_set import remote_target
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, receive_through_relay, sdp_after_relay
-from proxy.features.b2bua.connected_line import should_send_connected_line_updates
 from proxy.features.b2bua.leg_sdp import on_message_from_leg
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, GLARE_BACKOFF_S
-from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.toll_fraud.parties import find_binding_of
 from proxy.features.topology_hiding.session_timers import (
     on_2xx_to_own_reinvite,
     session_timer_headers_for_reinvite,
     store_sent_sdp,
 )
-from proxy.features.uac.dialog_client import via_branch_hash_input
+from proxy.features.uac.dialog_client import DialogRequest, via_branch_hash_input
 from proxy.features.uac.dialog_requests import GLARE_STATUSES
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
@@ -103,23 +101,17 @@ class Reinvite(TimerOwner):
         if recipient is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
-        _, record, leg = recipient
 
         def send(offer: bytes) -> None:
             self.sent_sdp = offer
-            headers = B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(record, self.recipient.is_caller)
-            worker = self.transfer.worker
-            if self.connected_line_header and should_send_connected_line_updates(
-                worker, record, leg, self.recipient.is_caller
-            ):
+            headers = B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(recipient)
+            if self.connected_line_header and find_binding_of(self.transfer.worker, recipient) is not None:
                 headers += self.connected_line_header
             content = HeadersAndBody(headers, self.sent_sdp)
-            party = CallPartyReference(record.key, b"", leg.tag, self.recipient.is_caller)
-            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_hash_input(party, "INVITE", self.cseq)
-            arguments = ("INVITE", self.cseq, self.on_final_status, content)
-            self.transfer.in_dialog_sender.send_in_dialog_request(
-                record, leg, self.recipient.is_caller, *arguments, None, self.on_response
-            )
+            party = self.recipient._replace(dialog_id=b"")
+            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_hash_input(recipient, "INVITE", self.cseq)
+            request = DialogRequest(recipient, "INVITE", self.cseq, self.on_final_status, content, self.on_response)
+            self.transfer.in_dialog_sender.send(request)
 
         self.transfer.bridged_calls.produce_own_sdp(
             self.recipient, "INVITE", self.offer, send, uses_link=self.uses_link
@@ -177,20 +169,17 @@ class Reinvite(TimerOwner):
 
         If `sdp` is empty, the answer puts the party on hold.
         """
-        bridged_calls, to_caller = self.transfer.bridged_calls, self.recipient.is_caller
+        bridged_calls = self.transfer.bridged_calls
         party = bridged_calls.find_party(self.recipient)
         if party is None:
             on_done()
             return
-        dialog, record, leg = party
 
         def send(answer: bytes) -> None:
             self.send_ack(answer)
             on_done()
 
-        offer = (
-            sdp_after_relay(dialog, self.recipient) or self.received_sdp or (record.caller if to_caller else leg).sdp
-        )
+        offer = sdp_after_relay(party.dialog, self.recipient) or self.received_sdp or party.sdp
         bridged_calls.produce_own_sdp(self.recipient, "ACK", sdp or bridged_calls.hold_sdp(offer), send)
 
     def send_ack(self, sdp_answer: bytes) -> None:
@@ -256,33 +245,32 @@ def update_dialog_from_reinvite_2xx(
     The session timer, the party's Contact and the accepted SDP `offer` are stored. Return True if
     the Contact changed.
     """
-    dialog = bridged_calls.load_dialog(call_party.dialog_key) if response.status < 300 else None
-    if dialog is None or not dialog.is_live:
+    party = bridged_calls.find_party(call_party) if response.status < 300 else None
+    if party is None or not party.dialog.is_live:
         return False
-    on_2xx_to_own_reinvite(bridged_calls.worker, dialog, call_party.is_caller, response)
-    store_sent_sdp(dialog, call_party, offer)
-    return dialog.modify_record(partial(update_remote_target, call_party=call_party, contact=remote_target(response)))
+    on_2xx_to_own_reinvite(bridged_calls.worker, party, response)
+    store_sent_sdp(party, offer)
+    return bool(party.update(update_remote_target, remote_target(response)))
 
 
-def update_remote_target(record: DialogRecord, call_party: CallPartyReference, contact: bytes) -> bool:
+def update_remote_target(party: Party, contact: bytes) -> bool:
     """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
 
     Return True if the stored Contact changed, and False if the old one is kept.
     """
-    party_leg = find_leg_of_party(record, call_party)
-    if party_leg is None or contact in (b"", party_leg.contact):
+    if contact in (b"", party.contact):
         return False
     try:
         is_behind_nat = is_private_address(parse_uri(contact).host)
-        is_behind_nat &= not is_private_address(parse_uri(party_leg.contact).host)
+        is_behind_nat &= not is_private_address(parse_uri(party.contact).host)
     except BadMessage:
         return False
-    nat_address = parse_stored_address(party_leg.nat_address)
+    nat_address = parse_stored_address(party.nat_address)
     if nat_address is not None:
-        party_leg.nat_address = nat_address_for_contact(contact, party_leg.contact, nat_address)
-    elif is_behind_nat and not party_leg.route_set:  # a policy may have stored the real address
+        party.nat_address = nat_address_for_contact(contact, party.contact, nat_address)
+    elif is_behind_nat and not party.route_set:  # a policy may have stored the real address
         return False
-    party_leg.contact = contact
+    party.contact = contact
     return True
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.refer import parse_refer_to
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.destinations import is_trusted_source
-from proxy.features.toll_fraud.parties import find_sender_and_receiver
+from proxy.features.toll_fraud.parties import find_binding_of
 from proxy.features.toll_fraud.refer import refer_denial_reason
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 
@@ -47,22 +46,21 @@ class InDialogRequestRecipient:
           party's place.
         """
         dialog = self.dialog
-        if dialog is None or dialog.callee_leg_offset < 0:
+        if dialog is None or not dialog.has_leg():
             return True
-        record = dialog.record()
-        calls = self.worker.features.get(CallTracker) if has_bridge_state(dialog.encoded_record) else None
+        calls = self.worker.features.get(CallTracker) if dialog.has_bridge_state() else None
         if calls is not None and calls.bridged_calls.find_locally_answered_dialog(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
         # the server already performs this call's transfers
-        if record.bridge_state or record.transfer_state:
+        if dialog.bridge_state or dialog.transfer_state:
             return False
-        receiver = find_sender_and_receiver(self.worker, dialog)[1]
+        binding = find_binding_of(self.worker, dialog.recipient())
         if method == "REFER" and self.forwarding is not None and refer_denial_reason(self.forwarding, None):
             return False  # transfer() then bills the transferor, or rejects an unknown one
         if method == "REFER" and self._is_phone_refer_server_can_handle(dialog):
             return False
         method_bit = METHOD_BITS.get(method, OTHER_METHOD_BIT)
-        return receiver.binding is not None and receiver.binding.methods & method_bit > 0
+        return binding is not None and binding.methods & method_bit > 0
 
     def _is_phone_refer_server_can_handle(self, dialog: Dialog) -> bool:
         """Return True if this request is a REFER that a phone sent in an answered call, and the
@@ -73,7 +71,7 @@ class InDialogRequestRecipient:
         allow the outgoing calls that the transferee may make.
         """
         forwarding, calls = self.forwarding, self.worker.features.get(CallTracker)
-        if forwarding is None or calls is None or not calls.stores_sdp:
+        if forwarding is None or calls is None or not calls.forks.stores_sdp:
             return False
         if dialog.state == DialogState.EARLY or is_trusted_source(self.worker, forwarding.source):
             return False

@@ -11,26 +11,23 @@ from typing import TYPE_CHECKING
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
-from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, CallPartyReference, TransferState, read_parking_state
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import caller_account
+from proxy.dialog.view import Party
 from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
-from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_party
+from proxy.features.b2bua.refer import decode_billed_user
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
 from proxy.features.b2bua.stored_transfer import find_transferee
-from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
+from proxy.features.toll_fraud.parties import local_aor, verified_aor
 from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import address_from_sockaddr, parse_address
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
-
-DialogRecordAndEndpoint = tuple[DialogRecord, CallPartyReference]
 
 
 def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
@@ -57,24 +54,20 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     worker = core.worker
     bridged_calls = worker.features[BridgeManager]
     transferee = find_transferee(dialog, transfer_state)
-    call_party = transfer_state.transferor_endpoint(dialog.key)
-    transferee_call, record = bridged_calls.load_dialog(transferee.dialog_key), dialog.record()
-    party_leg = find_leg_of_party(record, call_party)
-    parties = [(record, call_party)] + ([] if transferee_call is None else [(transferee_call.record(), transferee)])
-    transfer_state.refer_listener_id = (
-        0 if party_leg is None else worker.server_identity.listener_by_socket.get(party_leg.socket, 0)
-    )
+    transferor = dialog.party(transfer_state.transferor_endpoint(dialog.key))
+    parties = [party for party in (transferor, bridged_calls.find_party(transferee)) if party is not None]
+    transfer_state.refer_listener_id = worker.server_identity.listener_by_socket.get(transferor.socket, 0)
     is_recall = _is_recall_transfer(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
-        user_billed_for_parking_recall(worker, record, transfer_state.target)
+        user_billed_for_parking_recall(worker, dialog, transfer_state.target)
         if is_recall
         else find_user_to_bill_for_transfer(worker, parties)
     )
     target_call = prepare_call_to_transfer_target(bridged_calls, dialog, transfer_state, user)
-    if target_call is None or party_leg is None:
+    if target_call is None or not transferor.callee_tag:
         bridged_calls.get_or_create_transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
         return
-    address = parse_stored_address(record.source if call_party.is_caller or is_recall else party_leg.destination)
+    address = parse_stored_address(dialog.source if is_recall else transferor.address)
     source = address or parse_address(b"127.0.0.1", 0)
     invite = create_invite_on_behalf_of_user(
         worker, target_call.invite_to_target, source, transfer_state.refer_listener_id, target_call.billed_user
@@ -85,25 +78,22 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     invite.run(core.policy)
 
 
-def find_user_to_bill_for_transfer(worker: WorkerContext, parties: list[DialogRecordAndEndpoint]) -> User | None:
+def find_user_to_bill_for_transfer(worker: WorkerContext, parties: list[Party]) -> User | None:
     """Return the user to bill for a transfer that a control command has started.
 
     That is the user billed for the existing call, else a local user in that call. If there is
     neither, the result is None, and the transfer target must be one that unauthenticated callers
     may reach.
     """
-    for record, _ in parties:
-        name, _, domain = (record.forwarded_by or caller_account(record)).rpartition(b"@")
+    for party in parties:
+        name, _, domain = (party.dialog.forwarded_by or party.dialog.account).rpartition(b"@")
         if name:
             return User(name, domain, domain)
-    for record, end in parties:
-        leg = record.find_callee(end.callee_tag)
-        if leg is None:
-            continue
-        aor = find_dialog_party(worker, record, leg, end.is_caller).aor
+    for party in parties:
+        aor = verified_aor(worker, party)
         # without authentication, From and To are trusted
         if not aor and Authentication not in worker.features:
-            aor = local_aor(worker, record.from_uri if end.is_caller else record.to_uri)
+            aor = local_aor(worker, party.uri)
         if aor:
             return user_for_aor(worker, aor)
     return None
@@ -114,7 +104,7 @@ def _is_recall_transfer(dialog: Dialog, transfer_state: TransferState) -> bool:
 
     That is not so if the policy named another recall target with `back_to`.
     """
-    parking_state = read_parking_state(dialog.encoded_record)
+    parking_state = dialog.parking
     return (
         parking_state is not None
         and not parking_state.recall_uri

@@ -15,12 +15,10 @@ import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import CallPartyReference, read_optional_field
+from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
-from proxy.shm.named_values import decode_pairs, encode_pairs
 
 _SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
@@ -65,35 +63,25 @@ def _party_origin_key(party: CallPartyReference) -> bytes:
     return (b"caller " if party.is_caller else b"callee ") + party.callee_tag[:MAX_TAG_BYTES]
 
 
-def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
-    return dict(decode_pairs(read_optional_field(payload, _SDP_ORIGINS_RECORD_FIELD)))
-
-
 def read_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes) -> bytes:
     """Return what `store_stream_outline` has stored for a party under `name`; empty if nothing."""
-    return _stored_origins(dialog.encoded_record).get(name + _party_origin_key(party), b"")
+    return dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, name + _party_origin_key(party))
 
 
 def store_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes, outline: bytes) -> None:
     """Store the m= lines of a party's own SDP next to its o= line."""
-
-    def update(payload: bytes) -> dict[bytes, bytes]:
-        entries = _stored_origins(payload) | {name + _party_origin_key(party): outline}
-        return {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*entries.items()])}
-
-    if read_stream_outline(dialog, party, name) != outline:
-        dialog.update_optional_fields(update)
+    dialog.update(Dialog.put_entry, _SDP_ORIGINS_RECORD_FIELD, name + _party_origin_key(party), outline)
 
 
 def has_server_sent_sdp(dialog: Dialog, party: CallPartyReference) -> bool:
     """Return True if a party's SDP session no longer comes from its original peer alone."""
-    origin = _decode_origin(_stored_origins(dialog.encoded_record).get(_party_origin_key(party), b""))
-    return has_bridge_state(dialog.encoded_record) or (origin is not None and origin.is_rewritten)
+    origin = _decode_origin(dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, _party_origin_key(party)))
+    return dialog.has_bridge_state() or (origin is not None and origin.is_rewritten)
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record stores the SDP o= line that was last sent to either party."""
-    return read_optional_field(dialog.encoded_record, _SDP_ORIGINS_RECORD_FIELD) != b""
+    return dialog.get_optional_field(_SDP_ORIGINS_RECORD_FIELD) != b""
 
 
 def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: bytes) -> bytes:
@@ -107,18 +95,16 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
         return sdp
     party_key, sent_origin = _party_origin_key(party), [origin]
 
-    def update(payload: bytes) -> dict[bytes, bytes]:
-        origins = _stored_origins(payload)
-        last_origin = _decode_origin(origins.get(party_key, b"")) or _initial_sdp_origin(dialog, party)
+    def update(dialog: Dialog) -> bool:
+        stored = dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, party_key)
+        last_origin = _decode_origin(stored) or _initial_sdp_origin(dialog, party)
         sent_origin[0] = origin
-        if last_origin is not None and (last_origin.is_rewritten or has_bridge_state(payload)):
+        if last_origin is not None and (last_origin.is_rewritten or dialog.has_bridge_state()):
             version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
             sent_origin[0] = last_origin._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
-        if origins.get(party_key) == sent_origin[0].encode():
-            return {}
-        return {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(origins | {party_key: sent_origin[0].encode()}).items()])}
+        return dialog.put_entry(_SDP_ORIGINS_RECORD_FIELD, party_key, sent_origin[0].encode())
 
-    dialog.update_optional_fields(update)
+    dialog.update(update)
     if sent_origin[0].line() == origin.line():
         return sdp
     return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
@@ -129,11 +115,10 @@ def _initial_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin
 
     The result is None if that line is unknown or a media relay rewrote it.
     """
-    record = dialog.record()
-    leg = record.find_callee(party.callee_tag)
+    leg = dialog.find_party(party.callee_tag)
     if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).relay_name):
         return None
-    return _parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
+    return _parse_origin(leg.sdp if party.is_caller else dialog.caller.sdp)
 
 
 def store_media_relay_sdp_origins(dialog: Dialog) -> None:
@@ -143,22 +128,15 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
     """
     if not is_media_anchored(dialog):
         return
-    record, sdp_by_tag = dialog.record(), load_media_session(dialog).sdp_by_tag
-    sent_origins = {}
-    for leg in record.callees:
-        for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
-            origin = _parse_origin(sdp_by_tag[peer_tag].rewritten_sdp) if peer_tag in sdp_by_tag else None
-            if origin is not None and leg.is_confirmed:
-                sent_origins[_party_origin_key(CallPartyReference(record.key, b"", leg.tag, is_caller))] = (
-                    origin.encode()
-                )
+    sdp_by_tag = load_media_session(dialog).sdp_by_tag
 
-    def update(payload: bytes) -> dict[bytes, bytes]:
-        origins = _stored_origins(payload)
-        return (
-            {}
-            if sent_origins.keys() <= origins.keys()
-            else {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent_origins | origins).items()])}
-        )
+    def update(dialog: Dialog) -> bool:
+        is_changed = False
+        for party in [each for callee in dialog.callees if callee.is_confirmed for each in (callee.other, callee)]:
+            name, sent = _party_origin_key(party.reference), sdp_by_tag.get(party.other.tag)
+            origin = None if sent is None else _parse_origin(sent.rewritten_sdp)
+            if origin is not None and not dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, name):
+                is_changed |= dialog.put_entry(_SDP_ORIGINS_RECORD_FIELD, name, origin.encode())
+        return is_changed
 
-    dialog.update_optional_fields(update)
+    dialog.update(update)

@@ -10,20 +10,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.session_timers import active_session_timers, restart_session_timer
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
+from proxy.features.uac.dialog_client import DialogRequest
 from proxy.features.uac.dialog_requests import GLARE_RETRY_S, GLARE_STATUSES
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 
-def sdp_for_session_refresh_if_due(record: DialogRecord, transfer_state: TransferState, now: int) -> bytes:
+def sdp_for_session_refresh_if_due(record: Dialog, transfer_state: TransferState, now: int) -> bytes:
     """Return the SDP to repeat in a session refresh re-INVITE to the transferee.
 
     The result is empty if no refresh is due, or if an SDP offer is still unanswered.
@@ -35,8 +35,7 @@ def sdp_for_session_refresh_if_due(record: DialogRecord, transfer_state: Transfe
         return b""
     if transfer_state.moh_reinvite_cseq or transfer_state.interim_ack_cseq:
         return transfer_state.interim_answer_sdp or transfer_state.moh_offer_sdp
-    transferor_leg = find_leg_of_party(record, transfer_state.transferor_endpoint(record.key))
-    return b"" if transferor_leg is None else transferor_leg.sdp
+    return record.party(transfer_state.transferor_endpoint(record.key)).sdp
 
 
 class SessionRefreshReinvite(Reinvite):
@@ -55,7 +54,7 @@ class SessionRefreshReinvite(Reinvite):
         super().__init__(transfer, transferee, "session_refresh_cseq", sdp, on_sdp)
         self.cseq = transfer_state.session_refresh_cseq
         dialog = transfer.bridged_calls.load_dialog(transferee.dialog_key)
-        self.sent_epoch = 0 if dialog is None else dialog.store.sharing_tag_epoch(dialog.encoded_record)
+        self.sent_epoch = 0 if dialog is None else dialog.sharing_tag_epoch()
         # other SDPs are stored as the media relay rewrote them
         self.uses_media_relay = not transfer_state.interim_answer_sdp and transfer_state.moh_reinvite_cseq > 0
 
@@ -68,15 +67,12 @@ class SessionRefreshReinvite(Reinvite):
             return
         self.cseq = self.cseq or self.allocate_cseq()
         party = self.transfer.bridged_calls.find_party(self.recipient)
-        to_caller = self.recipient.is_caller
         if party is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
-        arguments = "INVITE", self.cseq, self.on_final_status
-        content = HeadersAndBody(session_timer_headers_for_reinvite(party.record, to_caller), self.offer)
-        self.transfer.in_dialog_sender.send_in_dialog_request(
-            party.record, party.leg, to_caller, *arguments, content, None, self.on_response
-        )
+        content = HeadersAndBody(session_timer_headers_for_reinvite(party), self.offer)
+        request = DialogRequest(party, "INVITE", self.cseq, self.on_final_status, content, self.on_response)
+        self.transfer.in_dialog_sender.send(request)
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status of the session refresh re-INVITE. After glare (491 or 500), a
@@ -84,10 +80,10 @@ class SessionRefreshReinvite(Reinvite):
         """
         transfer = self.transfer
 
-        def record_refresh(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def record_refresh(record: Dialog, transfer_state: TransferState) -> bool:
             transfer_state.session_refresh_cseq = 0
             retry_after_s = GLARE_RETRY_S if status in GLARE_STATUSES else 0
-            restart_session_timer(record, self.recipient.is_caller, transfer.worker.wall, retry_after_s)
+            restart_session_timer(record.party(self.recipient), transfer.worker.wall, retry_after_s)
             return True
 
         transfer.update_stored_state(record_refresh)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import CallPartyReference, TransferState, read_bridge_state, read_transfer_state
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.bridge import CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
@@ -15,7 +14,7 @@ from proxy.transaction.timers import TimerOwner
 if TYPE_CHECKING:
     from proxy.features.b2bua.bridged_calls import BridgedCalls
 
-TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
+TransferStateUpdate = Callable[[Dialog, TransferState], bool]
 
 
 class PersistentTransfer(TimerOwner):
@@ -45,9 +44,7 @@ class PersistentTransfer(TimerOwner):
         dialog = self.load_dialog()
         return (
             dialog,
-            None
-            if dialog is None or self.is_detached_from_stored_state
-            else read_transfer_state(dialog.encoded_record),
+            None if dialog is None or self.is_detached_from_stored_state else dialog.transfer,
         )
 
     def update_stored_state(self, change: TransferStateUpdate) -> bool:
@@ -57,7 +54,7 @@ class PersistentTransfer(TimerOwner):
         """
         dialog = self.load_dialog()
 
-        def edit(record: DialogRecord) -> bool:
+        def edit(record: Dialog) -> bool:
             if not record.transfer_state:
                 return False
             transfer_state = TransferState.decode(record.transfer_state)
@@ -65,7 +62,7 @@ class PersistentTransfer(TimerOwner):
                 record, transfer_state
             )
 
-        return dialog is not None and not self.is_detached_from_stored_state and dialog.modify_record(edit)
+        return dialog is not None and not self.is_detached_from_stored_state and bool(dialog.update(edit))
 
     def set_transfer_state_fields(self, **values: bytes | int) -> bool:
         """Set the fields given as keyword arguments in the `TransferState` in the dialog record.
@@ -74,7 +71,7 @@ class PersistentTransfer(TimerOwner):
         which shows other workers that the transfer is still being handled.
         """
 
-        def set_fields(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def set_fields(record: Dialog, transfer_state: TransferState) -> bool:
             for name, value in values.items():
                 setattr(transfer_state, name, value)
             return True
@@ -89,7 +86,7 @@ class PersistentTransfer(TimerOwner):
         at the current step.
         """
 
-        def apply_event(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def apply_event(record: Dialog, transfer_state: TransferState) -> bool:
             if not apply_transfer_event(transfer_state, event):
                 return False
             for name, value in values.items():
@@ -108,7 +105,7 @@ class PersistentTransfer(TimerOwner):
         )
         if dialog is None or not dialog.is_live:
             return
-        answered_tags = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
+        answered_tags = [leg.tag for leg in dialog.callees if leg.is_confirmed]
         # a worker crashed before sending the ACK
         if answered_tags and dialog.state == DialogState.CONFIRMED_NA:
             self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(dialog.key, answered_tags[0])
@@ -130,7 +127,7 @@ def find_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyR
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.
     """
-    bridge = read_bridge_state(dialog.encoded_record)
+    bridge = dialog.bridge
     if (
         bridge is not None
         and bridge.bridged_call_reference is not None

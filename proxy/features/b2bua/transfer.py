@@ -30,15 +30,12 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     CallPartyReference,
     TransferState,
-    is_party_still_in_call,
-    last_sent_cseq,
-    mark_party_as_having_left,
-    read_bridge_state,
-    read_parking_state,
 )
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.bridged import mark_party_as_having_left
+from proxy.dialog.cseq_shift import last_sent_cseq
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
-from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending, pending_bye_flag
+from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
@@ -194,9 +191,8 @@ class Transfer(TransferorDialog):
 
     def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        target_call = self.bridged_calls.load_dialog(transfer_state.target_call_key)
-        leg = None if target_call is None else target_call.record().find_callee(transfer_state.target_call_callee_tag)
-        return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
+        target = self.bridged_calls.find_party(transfer_state.target_endpoint)
+        return 0 if target is None else last_sent_cseq(target)
 
     def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
@@ -368,7 +364,7 @@ class Transfer(TransferorDialog):
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         target_call, target = party.dialog, transfer_state.target_endpoint
-        bridge = partial(self.start_bridging, last_sent_cseq(party.leg, target.is_caller))
+        bridge = partial(self.start_bridging, last_sent_cseq(party))
 
         def pass_to_target(message: Message) -> None:
             self.bridged_calls.produce_own_sdp(target, "ACK", extract_sdp(message), bridge)
@@ -458,13 +454,13 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        bridge = read_bridge_state(dialog.encoded_record)
+        bridge = dialog.bridge
         if bridge is None or bridge.bridged_call_reference is None:
             if transfer_state.has_transferor_left:
-                dialog.modify_record(partial(mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms))
+                dialog.update(mark_leg_ended, transfer_state.callee_tag, self.worker.wall_ms)
             self.close(bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
-        parking_state = read_parking_state(dialog.encoded_record)
+        parking_state = dialog.parking
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
         if parking_state is not None and transfer_state.has_replaced_consultation_caller(self.dialog_key):
@@ -514,7 +510,7 @@ class Transfer(TransferorDialog):
         Return False if the transferor is not to be called back.
         """
 
-        def store_recall(record: DialogRecord) -> bool:
+        def store_recall(record: Dialog) -> bool:
             failed_state = TransferState.decode(record.transfer_state)
             if record.state == DialogState.DELETED or record.flags & FLAG_END_REQUESTED:
                 return False
@@ -529,7 +525,7 @@ class Transfer(TransferorDialog):
             ) and self.bridged_calls.store_transfer_and_update_timers(record, transfer_state)
 
         dialog = self.load_dialog()
-        if dialog is None or self.is_detached_from_stored_state or not dialog.modify_record(store_recall):
+        if dialog is None or self.is_detached_from_stored_state or not dialog.update(store_recall):
             return False
         self.remove_from_running_transfers()
         self.in_dialog_sender.send_due_requests_for_dialog(self.dialog_key)
@@ -557,12 +553,13 @@ class Transfer(TransferorDialog):
             return
         abandoned: list[TransferState] = []
 
-        def record_departure(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def record_departure(record: Dialog, transfer_state: TransferState) -> bool:
             if transfer_state.has_transferor_left and not record.bridge_state:
                 mark_party_as_having_left(record, transfer_state.transferor_endpoint(record.key))
             # the transferee is in another dialog
-            elif transfer_state.has_transferor_left and is_party_still_in_call(
-                record, bool(transfer_state.transferor_is_caller)
+            elif (
+                transfer_state.has_transferor_left
+                and record.party(transfer_state.transferor_endpoint(record.key)).is_in_call
             ):
                 mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
             abandoned[:] = [transfer_state] if transfer_state.has_transferor_left else []
@@ -607,7 +604,7 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         self.set_transfer_state_fields(internal_start_attempt_count=min(transfer_state.internal_start_attempt_count, 1))
-        if text := sdp_for_session_refresh_if_due(dialog.record(), transfer_state, self.worker.wall):
+        if text := sdp_for_session_refresh_if_due(dialog, transfer_state, self.worker.wall):
             self.music_on_hold = self.music_on_hold or MusicOnHold(self, find_transferee(dialog, transfer_state))
             self.music_on_hold.refresh_session(transfer_state, text)
 
@@ -618,13 +615,11 @@ class Transfer(TransferorDialog):
         between two writes nothing would end the dialog.
         """
 
-        def edit(record: DialogRecord) -> bool:
+        def edit(record: Dialog) -> bool:
             transfer_state = TransferState.decode(record.transfer_state)
             if not record.flags & FLAG_GATEWAY_BYE_PENDING:  # otherwise the BYE is being repeated
-                flag = pending_bye_flag(bool(transfer_state.transferor_is_caller))
-                mark_bye_as_completed(
-                    record, transfer_state.callee_tag, flag, self.worker.wall, self.in_dialog_sender.timer_settings
-                )
+                transferor = record.party(transfer_state.transferor_endpoint(record.key))
+                mark_bye_as_completed(transferor, self.worker.wall, self.in_dialog_sender.timer_settings)
             self.bridged_calls.store_transfer_and_update_timers(record, None)
             if end_reason is not None:
                 mark_byes_pending(record, end_reason, self.worker.wall)
@@ -633,7 +628,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and transfer_state is not None:
-            dialog.modify_record(edit)
+            dialog.update(edit)
         self.remove_from_running_transfers()
         if end_reason is not None:
             self.bridged_calls.end_call(self.dialog_key, end_reason)

@@ -7,7 +7,6 @@ from typing import Final
 
 from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.pending_byes import pending_bye_flag
@@ -15,10 +14,9 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, find_transferee
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.commands import dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers
-from proxy.features.uac.dialog_client import OneShotCallback
+from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 
 # how long to wait for the response to the final NOTIFY, or to a BYE when parking
 TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0
@@ -35,8 +33,8 @@ class TransferorDialog(PersistentTransfer):
         """
         cseqs: list[int] = []
 
-        def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
-            leg = record.find_callee(transfer_state.callee_tag)
+        def assign_cseq(record: Dialog, transfer_state: TransferState) -> bool:
+            leg = record.find_party(transfer_state.callee_tag, bool(transfer_state.transferor_is_caller))
             is_needed = (
                 not transfer_state.final_notify_only
                 or on_done is not None
@@ -45,10 +43,7 @@ class TransferorDialog(PersistentTransfer):
             if leg is None or transfer_state.suppress_notify or transfer_state.has_transferor_left or not is_needed:
                 return False
             if transfer_state.last_notify_status != status:
-                transfer_state.last_notify_status, transfer_state.notify_cseq = (
-                    status,
-                    allocate_cseq(leg, bool(transfer_state.transferor_is_caller)),
-                )
+                transfer_state.last_notify_status, transfer_state.notify_cseq = (status, allocate_cseq(leg))
             cseqs[:] = [transfer_state.notify_cseq, transfer_state.refer_cseq]
             return True
 
@@ -86,15 +81,12 @@ class TransferorDialog(PersistentTransfer):
         transferor = state.transferor_endpoint(self.dialog_key)
         cseqs: list[int] = []
 
-        def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
-            leg = record.find_callee(transfer_state.callee_tag)
-            bit = pending_bye_flag(transferor.is_caller)
-            if leg is None:
-                return False
-            if not leg.flags & bit:
-                allocate_cseq(leg, bool(transfer_state.transferor_is_caller))
-            leg.flags |= bit
-            cseqs[:] = [leg.proxy_cseq_to_caller if transfer_state.transferor_is_caller else leg.proxy_cseq_to_callee]
+        def assign_cseq(record: Dialog, transfer_state: TransferState) -> bool:
+            party = record.party(transferor)
+            if not party.flags & pending_bye_flag(party):
+                allocate_cseq(party)
+            party.flags |= pending_bye_flag(party)
+            cseqs[:] = [party.own_cseq]
             return True
 
         def report(status: int) -> None:
@@ -117,8 +109,7 @@ class TransferorDialog(PersistentTransfer):
         )
         if transfer_state is None or party is None:
             return False
-        recipient = party.record, party.leg, bool(transfer_state.transferor_is_caller)
-        self.in_dialog_sender.send_in_dialog_request(*recipient, method, cseq, on_status, content)
+        self.in_dialog_sender.send(DialogRequest(party, method, cseq, on_status, content))
         return True
 
     def on_transferor_hung_up(self) -> None:
@@ -147,18 +138,14 @@ class TransferorDialog(PersistentTransfer):
         transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
         media = self.worker.features.get(MediaAnchor)
         if transferee_call is not None and media is not None:
-            action(
-                media,
-                transferee_call,
-                dialog_caller_tag(transferee_call) if transferee.is_caller else transferee.callee_tag,
-            )
+            action(media, transferee_call, transferee_call.party(transferee).tag)
 
 
-def mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
+def mark_leg_ended(record: Dialog, tag: bytes, now_ms: int) -> bool:
     """Mark the callee leg with the To tag `tag` as ended, so that the server sends it no BYE later.
     Return False if the dialog record has no such leg.
     """
-    leg = record.find_callee(tag)
+    leg = record.find_party(tag)
     if leg is not None:
         leg.state, leg.ended_at_ms = DialogState.DELETED, now_ms
     return leg is not None

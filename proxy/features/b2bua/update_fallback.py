@@ -13,10 +13,10 @@ from proxy.constants import reason_phrase
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.leg_sdp import party_of
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler
 from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
+from proxy.features.uac.dialog_client import DialogRequest
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message, parse
@@ -34,13 +34,12 @@ def retry_update_as_reinvite(
 
     `dialog` is the call in which the UPDATE was forwarded, and `offer` is its SDP as it was forwarded.
     """
-    receiver = party_of(dialog, not dialog.from_caller)
+    receiver = dialog.recipient().reference
     cseq = bridged_calls.allocate_cseq(receiver) if offer else 0
     party = bridged_calls.find_party(receiver)
     if party is None or (offer and not cseq):
         on_response(rejection)
         return
-    _, record, leg = party
     handler, answers = SessionRefreshResponseHandler(bridged_calls, receiver), [b""]
 
     def store_answer(response: Message) -> bool:
@@ -48,16 +47,13 @@ def retry_update_as_reinvite(
         return handler.on_response(response)
 
     def respond(status: int) -> None:
-        contact = (record.caller if receiver.is_caller else leg).contact
-        on_response(_replace_outcome(rejection, status or 500, contact, answers[0]))
+        on_response(_replace_outcome(rejection, status or 500, party.contact, answers[0]))
 
     if not offer:
         respond(200)
         return
-    content = HeadersAndBody(B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(record, receiver.is_caller), offer)
-    bridged_calls.in_dialog_sender.send_in_dialog_request(
-        record, leg, receiver.is_caller, "INVITE", cseq, respond, content, None, store_answer
-    )
+    content = HeadersAndBody(B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(party), offer)
+    bridged_calls.in_dialog_sender.send(DialogRequest(party, "INVITE", cseq, respond, content, store_answer))
 
 
 def _replace_outcome(response: Message, status: int, contact: bytes, sdp: bytes) -> Message:

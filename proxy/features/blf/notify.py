@@ -6,7 +6,7 @@ from functools import partial
 
 from proxy.core.client_request import STATUS_TIMEOUT, UacRequest
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.leg_route import LegRoute, Peer
+from proxy.core.next_hop.leg_route import LegRoute
 from proxy.dialog.trunk import Trunk
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFY_REQUESTS_SENT
@@ -58,9 +58,10 @@ class NotifySender:
         """Build and send a NOTIFY at once, without checking whether an earlier one still awaits its response."""
         fields, subscription_id = notification.watcher.optional_fields, notification.watcher.instance
         trunk = Trunk.decode(fields[TRUNK_FIELD]) if TRUNK_FIELD in fields else None
-        peer = Peer(fields.get(WATCHER_URI_FIELD, b""), fields.get(TRUNK_HOST_FIELD, b""), trunk)
+        watcher = notification.watcher
+        route = LegRoute(self.worker, watcher.contact, watcher.path, watcher.socket, watcher.received)
         try:
-            route = LegRoute(self.worker, notification.build_watcher_leg(), peer)
+            route.lead_to(fields.get(WATCHER_URI_FIELD, b""), fields.get(TRUNK_HOST_FIELD, b""), trunk)
         except BadMessage:
             return
         self.worker.counters.add(NOTIFY_REQUESTS_SENT, 1)

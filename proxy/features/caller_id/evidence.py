@@ -7,10 +7,10 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.core.privacy import is_anonymous_uri
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import is_trusted_source, parse_ip_address_from_uri
-from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
+from proxy.features.toll_fraud.parties import local_aor, verified_aor
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
@@ -57,13 +57,13 @@ def shows_other_number(display_name: bytes, uri: bytes) -> bool:
     return has_number and not _is_spelling_of(display_name, parse_uri(uri).user)
 
 
-def verified_party_uri(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool) -> bytes:
+def verified_party_uri(worker: WorkerContext, party: Party) -> bytes:
     """Return the URI under which a party of a call may appear in a transfer; b"" if nothing proves who it is.
 
     To alone proves nothing about the callee, because the caller wrote it and the call was not routed by it.
     """
-    aor = find_dialog_party(worker, record, leg, is_caller).aor
-    if is_caller:
+    aor, record = verified_aor(worker, party), party.dialog
+    if party.is_caller:
         uri = record.mangled_from_uri or record.from_uri
         if aor:
             return account_uri(aor) if is_anonymous_uri(parse_uri(uri)) else uri

@@ -4,10 +4,7 @@ from proxy.core.branch cimport Branch
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport has_bridge_state, has_flag, read_leg_answered_ms
-from proxy.dialog.legs cimport has_gateway_party, is_gateway_party
-from proxy.dialog.tracker cimport DialogTracker
-from proxy.features.dialog_tracking.failover_hooks cimport FailoverHooks
+from proxy.dialog.view cimport Party
 from proxy.features.dialog_tracking.gateway_legs cimport has_reached_recipient
 
 cdef int FLAG_GATEWAY_BYE_PENDING
@@ -15,13 +12,15 @@ cdef unsigned int KEEPALIVE_FLAGS
 cdef Py_ssize_t _MAX_PENDING_BYES
 
 
-cdef class ByeTracker(FailoverHooks):
-    cdef public object bridged_calls
+@cython.final
+cdef class ByeTracker:
+    cdef WorkerContext worker
+    cdef public object sender, on_bridged_call_ended
     cdef dict _pending_byes
-    cdef _remember_pending_bye(self, Dialog dialog)
+    cdef remember_pending_bye(self, Dialog dialog)
     @cython.locals(dialog=Dialog, has_gateway=bint, has_arrived=bint)
-    cdef _on_forwarded_bye_result(self, ForwardingState bye, int status, Branch branch)
-    @cython.locals(record=bytes, leg=Py_ssize_t, is_unconfirmed=bint, needs_own_bye=bint)
+    cdef on_forwarded_bye_result(self, ForwardingState bye, int status, Branch branch)
+    @cython.locals(recipient=Party, is_unconfirmed=bint, needs_own_bye=bint)
     cpdef on_bye_result(
         self, Dialog dialog, unsigned int cseq, int status, bint is_sender_unverified, bint has_arrived
     )

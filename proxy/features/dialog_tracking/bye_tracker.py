@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import cast
+from collections.abc import Callable
+from functools import partial
 
 from proxy.core.branch import CHALLENGE_STATUSES, Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state, has_flag, read_leg_answered_ms, read_leg_state
 from proxy.dialog.layout import (
     FLAG_GATEWAY_BYE_PENDING,
 )
-from proxy.dialog.legs import has_gateway_party, is_gateway_party
-from proxy.dialog.states import DialogState
-from proxy.dialog.tracker import DialogTracker
-from proxy.features.dialog_tracking.collaborators import BridgedCallHandler
-from proxy.features.dialog_tracking.failover_hooks import FailoverHooks
+from proxy.features.dialog_tracking.collaborators import OwnRequestSender
 from proxy.features.dialog_tracking.gateway_byes import (
     confirm_end,
     require_own_byes,
@@ -26,22 +22,23 @@ from proxy.features.dialog_tracking.gateway_legs import (
     has_reached_recipient,
 )
 
-_CONNECTED_STATES = (int(DialogState.CONFIRMED_NA), int(DialogState.CONFIRMED))
 _MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 
 
-class ByeTracker(FailoverHooks):
-    """Base class of `CallTracker` that follows each forwarded BYE until its final response."""
+class ByeTracker:
+    """The part of dialog tracking that follows each forwarded BYE until its final response."""
 
-    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
-        super().__init__(worker, dialog_tracker)
-        self.bridged_calls = cast("BridgedCallHandler", None)  # set by `enable_bridging`
+    # set by `CallTracker.connect`
+    sender: OwnRequestSender
+    on_bridged_call_ended: Callable[[Dialog], None]
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.worker = worker
         self._pending_byes: dict[bytes, float] = {}  # arrival times by dialog key, oldest first
 
-    def _remember_pending_bye(self, dialog: Dialog) -> None:
+    def remember_pending_bye(self, dialog: Dialog) -> None:
         """Let a BYE take precedence over failed pings, unless its leg is not connected and so cannot end the call."""
-        leg = dialog.callee_leg_offset
-        if leg < 0 or read_leg_state(dialog.encoded_record, leg) not in _CONNECTED_STATES:
+        if not dialog.sender().is_confirmed:
             return
         if len(self._pending_byes) >= _MAX_PENDING_BYES:
             del self._pending_byes[next(iter(self._pending_byes))]
@@ -60,17 +57,14 @@ class ByeTracker(FailoverHooks):
     def on_response_overdue(self, forwarding_state: ForwardingState) -> None:
         """End a call with a gateway whose BYE gets no response, because a faulty BYE may never get one."""
         dialog = forwarding_state.dialog
-        if (
-            dialog is not None
-            and forwarding_state.message.method == "BYE"
-            and has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
-        ):
-            self._on_forwarded_bye_result(forwarding_state, 408, None)
+        if dialog is not None and forwarding_state.message.method == "BYE" and dialog.has_gateway():
+            self.on_forwarded_bye_result(forwarding_state, 408, None)
 
-    def _on_forwarded_bye_result(self, bye: ForwardingState, status: int, branch: Branch | None) -> None:
+    def on_forwarded_bye_result(self, bye: ForwardingState, status: int, branch: Branch | None) -> None:
+        """Handle the final status of a BYE that was forwarded statefully, on `branch` if it got a response."""
         dialog = bye.dialog
         assert dialog is not None
-        has_gateway = has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
+        has_gateway = dialog.has_gateway()
         has_arrived = has_gateway and branch is not None and has_reached_recipient(bye, dialog, branch)
         self.on_bye_result(dialog, bye.message.cseq, status, bye.is_sender_unverified, has_arrived)
 
@@ -81,32 +75,33 @@ class ByeTracker(FailoverHooks):
 
         The two flags matter only in a call with a gateway (gateway_byes.py).
         """
-        record, leg = dialog.encoded_record, dialog.callee_leg_offset
-        if not has_gateway_party(record, leg):
+        if not dialog.has_gateway():
             self._apply_bye_status(dialog, cseq, status)
             return
-        if not read_leg_answered_ms(record, leg):
+        recipient = dialog.recipient()
+        if not recipient.answered_at_ms:
             dialog.reload()  # the 2xx may have crossed the BYE
-        is_unconfirmed = is_gateway_party(record, leg, not dialog.from_caller) and not (has_arrived and status < 300)
+        is_unconfirmed = recipient.is_gateway() and not (has_arrived and status < 300)
         needs_own_bye = is_sender_unverified or is_unconfirmed
         if needs_own_bye:
             needs_own_bye = require_own_byes(dialog, cseq, is_sender_unverified, is_unconfirmed)
-        if read_leg_answered_ms(dialog.encoded_record, dialog.callee_leg_offset):
+            if dialog.commit_failed:  # the call must not end without these BYEs
+                result = cseq, status, is_sender_unverified, has_arrived
+                dialog.store.queue_commit_retry(partial(self.on_bye_result, dialog, *result))
+                return
+        if recipient.answered_at_ms:
             self._apply_bye_status(dialog, cseq, status if status == 408 else 200)
         elif not is_sender_unverified and (has_arrived or not is_unconfirmed):
             self._apply_bye_status(dialog, cseq, status)
-        if has_arrived and status < 300 and has_flag(dialog.encoded_record, FLAG_GATEWAY_BYE_PENDING):
-            confirm_end(dialog, not dialog.from_caller)
+        if has_arrived and status < 300 and dialog.has_flag(FLAG_GATEWAY_BYE_PENDING):
+            confirm_end(recipient)
         # After a challenge, the sender has until the next sweep to repeat its BYE with credentials.
         if needs_own_bye and status not in CHALLENGE_STATUSES:
-            self._send_pending_byes(dialog)
-
-    def _send_pending_byes(self, dialog: Dialog) -> None:
-        self.bridged_calls.in_dialog_sender.send_pending_byes(dialog.record())
+            self.sender.send_pending_byes(dialog)
 
     def _apply_bye_status(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Record a BYE's final status, and end the other leg if the call is bridged."""
-        if status >= 200 and has_flag(dialog.encoded_record, KEEPALIVE_FLAGS):
+        if status >= 200 and dialog.has_flag(KEEPALIVE_FLAGS):
             self._pending_byes.pop(dialog.key, None)
-        if dialog.on_bye_response(cseq, status) and has_bridge_state(dialog.encoded_record):
-            self.bridged_calls.end_other_leg(dialog)
+        if dialog.on_bye_response(cseq, status) and dialog.has_bridge_state():
+            self.on_bridged_call_ended(dialog)

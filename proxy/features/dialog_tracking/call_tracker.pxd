@@ -2,16 +2,18 @@ cimport cython
 
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
+from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport has_bridge_state, has_flag, read_invite_cseq, read_leg_answered_ms, read_state
-from proxy.dialog.legs cimport has_gateway_party
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.tracker cimport DialogTracker
+from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.dialog.validation cimport remote_target_and_route_set
+from proxy.features.dialog_tracking.bye_tracker cimport ByeTracker
 from proxy.features.dialog_tracking.creation cimport DialogCreator
 from proxy.features.dialog_tracking.cseq cimport (
     restore_refer_event_id, translate_in_dialog_request_cseq, restore_response_cseq,
 )
+from proxy.features.dialog_tracking.failover_hooks cimport FailoverHooks
 from proxy.features.dialog_tracking.fork_tracker cimport ForkTracker
 from proxy.features.dialog_tracking.gateway_legs cimport exhausts_cseq, identify_sender, route_by_record
 from proxy.sip.address cimport Address
@@ -21,7 +23,11 @@ cdef int STATE_ANSWERED, _BRIDGE_RESULT_FORWARD_NORMALLY
 cdef unsigned int FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 
 
-cdef class CallTracker(ForkTracker):
+cdef class CallTracker(DialogObserver):
+    cdef readonly WorkerContext worker
+    cdef readonly DialogTracker dialog_tracker
+    cdef readonly ByeTracker byes
+    cdef readonly object sender, bridged_calls
     cdef DialogCreator _creator
     @cython.locals(dialog=Dialog)
     cdef int before_forward(self, ForwardingState forwarding_state, list targets) except -1

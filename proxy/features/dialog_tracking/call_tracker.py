@@ -10,15 +10,17 @@ from proxy.core.branch import CHALLENGE_STATUSES
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import copy_response_with_cseq
 from proxy.core.forwarding import ForwardingState
+from proxy.core.hooks import DialogObserver
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state, has_flag, read_invite_cseq, read_leg_answered_ms, read_state
-from proxy.dialog.legs import has_gateway_party
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, remote_target_and_route_set, validate_in_dialog_request
 from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.bye_tracker import ByeTracker
+from proxy.features.dialog_tracking.collaborators import BridgedCallHandler, OwnRequestSender
 from proxy.features.dialog_tracking.creation import DialogCreator
 from proxy.features.dialog_tracking.cseq import (
     add_safety_margin_to_bye_cseq,
@@ -26,7 +28,8 @@ from proxy.features.dialog_tracking.cseq import (
     restore_response_cseq,
     translate_in_dialog_request_cseq,
 )
-from proxy.features.dialog_tracking.fork_tracker import ForkTracker, store_dialog_sdp
+from proxy.features.dialog_tracking.failover_hooks import FailoverHooks
+from proxy.features.dialog_tracking.fork_tracker import ForkTracker, put_exchanged_sdp
 from proxy.features.dialog_tracking.gateway_byes import (
     confirm_end,
     is_hang_up,
@@ -58,15 +61,34 @@ _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 _BRIDGE_RESULT_FORWARD_NORMALLY = 1
 
 
-class CallTracker(ForkTracker):
+class CallTracker(DialogObserver):
     """Updates dialog records from the requests and responses that one worker forwards.
 
     `forwarding.dialog` is the dialog that a request creates or belongs to.
     """
 
+    forks: ForkTracker
+    failover: FailoverHooks
+    # set by `connect`
+    sender: OwnRequestSender
+    bridged_calls: BridgedCallHandler
+
     def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
-        super().__init__(worker, dialog_tracker)
+        self.worker, self.dialog_tracker = worker, dialog_tracker
+        self.byes = ByeTracker(worker)
+        self.forks = ForkTracker(worker, dialog_tracker, self.byes)
+        self.failover = FailoverHooks(worker, dialog_tracker)
         self._creator = DialogCreator(worker, dialog_tracker)
+
+    def connect(self, sender: OwnRequestSender, bridged_calls: BridgedCallHandler) -> None:
+        """Supply the two later features that dialog tracking delegates to, before the first message."""
+        self.sender = self.byes.sender = sender
+        self.bridged_calls = self.forks.bridged_calls = bridged_calls
+        self.forks.late_answers, self.byes.on_bridged_call_ended = sender.late_answers, bridged_calls.end_other_leg
+
+    def on_response_overdue(self, forwarding_state: ForwardingState) -> None:
+        """Handle a forwarded request that has had no response in time."""
+        self.byes.on_response_overdue(forwarding_state)
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -83,11 +105,11 @@ class CallTracker(ForkTracker):
             return 0
         if not forwarding_state.is_invite or not forwarding_state.adds_record_route:
             return 0
-        return self._creator.track_invite(forwarding_state, targets, self.stores_sdp)
+        return self._creator.track_invite(forwarding_state, targets, self.forks.stores_sdp)
 
     def create_dialog(self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
-        return self._creator.create(forwarding_state, flags, lifetime_s, sharing_tag, self.stores_sdp)
+        return self._creator.create(forwarding_state, flags, lifetime_s, sharing_tag, self.forks.stores_sdp)
 
     def find_dialog(self, forwarding_state: ForwardingState) -> Dialog | None:
         """Return the dialog that a request belongs to, or None if there is none. If the request
@@ -98,7 +120,7 @@ class CallTracker(ForkTracker):
             dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
-            elif dialog is not None and read_state(dialog.encoded_record) < STATE_ANSWERED:
+            elif dialog is not None and dialog.state < STATE_ANSWERED:
                 mark_answered_if_2xx_was_missed(dialog, forwarding_state.message.method)
             forwarding_state.dialog = dialog
         return forwarding_state.dialog
@@ -114,14 +136,14 @@ class CallTracker(ForkTracker):
         if forwarding_state.topology_hiding_state is not None and forwarding_state.topology_hiding_state.is_b2bua:
             reject_conflicting_in_dialog_request(forwarding_state, dialog)
         method = forwarding_state.message.method
-        if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
+        if method == "NOTIFY" and dialog.has_leg():
             restore_refer_event_id(forwarding_state, dialog)
-        has_gateway = has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
+        has_gateway = dialog.has_gateway()
         if has_gateway:
             identify_sender(forwarding_state, dialog)
             if method == "BYE" and not dialog.is_live and not forwarding_state.is_sender_unverified:
-                confirm_end(dialog, dialog.from_caller)
-        if has_bridge_state(dialog.encoded_record) and dialog.callee_leg_offset >= 0:
+                confirm_end(dialog.sender())
+        if dialog.has_bridge_state() and dialog.has_leg():
             status = self._on_bridged_request(forwarding_state, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
@@ -132,15 +154,19 @@ class CallTracker(ForkTracker):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
-            if has_flag(dialog.encoded_record, KEEPALIVE_FLAGS):
-                self._remember_pending_bye(dialog)
+            if dialog.has_flag(KEEPALIVE_FLAGS):
+                self.byes.remember_pending_bye(dialog)
         elif method in _SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.rejects_requests_after_end:
             dialog.on_in_dialog_request(forwarding_state.message)
         else:
             return 481
-        if dialog.callee_leg_offset >= 0:
+        if dialog.has_leg():
             translate_in_dialog_request_cseq(forwarding_state, dialog)
-        if method == "BYE" and self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
+        if (
+            method == "BYE"
+            and self.dialog_tracker.store.rules.replicated
+            and self.failover.peers_may_have_unreplicated_calls()
+        ):
             add_safety_margin_to_bye_cseq(forwarding_state, dialog)
         return 0
 
@@ -151,7 +177,7 @@ class CallTracker(ForkTracker):
             if partner is not None and exhausts_cseq(partner, message.cseq):
                 raise BadMessage("CSeq too high")
         elif forwarding_state.is_sender_unverified and require_own_byes(dialog, 0, True, False):
-            self._send_pending_byes(dialog)
+            self.sender.send_pending_byes(dialog)
         status: int = self.bridged_calls.on_in_dialog_request(forwarding_state, dialog)
         forwarding_state.follows_record = status == 0
         return status
@@ -167,13 +193,9 @@ class CallTracker(ForkTracker):
                 dialog.on_failure(status)
         elif status >= 400 and status not in CHALLENGE_STATUSES and forwarding_state.message.method == "BYE":
             dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
-            if (
-                dialog is not None
-                and has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset)
-                and is_hang_up(forwarding_state, dialog)
-            ):
+            if dialog is not None and dialog.has_gateway() and is_hang_up(forwarding_state, dialog):
                 reason = EndReason.DOWNSTREAM_BYE if dialog.from_caller else EndReason.UPSTREAM_BYE
-                self.bridged_calls.in_dialog_sender.end_call(dialog, reason)
+                self.sender.end_call(dialog, reason)
 
     # -- stateless forwarding ---------------------------------------------------------------------
 
@@ -183,14 +205,14 @@ class CallTracker(ForkTracker):
         parked call.
         """
         dialog = self.find_dialog(forwarding_state)
-        if dialog is not None and dialog.callee_leg_offset >= 0:
-            if has_bridge_state(dialog.encoded_record):
+        if dialog is not None and dialog.has_leg():
+            if dialog.has_bridge_state():
                 if self.bridged_calls.absorb_ack_or_cancel_if_uas(forwarding_state, dialog):
                     return False
                 if self.bridged_calls.rewrite_ack_or_cancel_for_other_leg(forwarding_state, dialog):
                     forwarding_state.follows_record = True
                     return True
-            if forwarding_state.dialog_id and has_gateway_party(dialog.encoded_record, dialog.callee_leg_offset):
+            if forwarding_state.dialog_id and dialog.has_gateway():
                 route_by_record(forwarding_state, dialog)
             translate_in_dialog_request_cseq(forwarding_state, dialog)
         return True
@@ -205,40 +227,33 @@ class CallTracker(ForkTracker):
         if dialog is None:
             return
         # Only a peer can have seen a 2xx that is not in the record. Otherwise the caller has made the ACK up.
-        record, leg = dialog.encoded_record, dialog.callee_leg_offset
-        is_proof = not has_gateway_party(record, leg) or (
-            not read_leg_answered_ms(record, leg) and may_peer_have_seen_answer(dialog)
+        is_proof = not dialog.has_gateway() or (
+            not dialog.sender().answered_at_ms and may_peer_have_seen_answer(dialog)
         )
         dialog.on_ack(is_proof and len(forwarding_state.dialog_id) > 0)
         # SDP answer
-        if has_flag(dialog.encoded_record, FLAGS_NEEDING_STORED_SDP) and forwarding_state.message.body:
-            if dialog.from_caller:
-                store_dialog_sdp(dialog, forwarding_state.message.to_tag, forwarding_state.message, None)
-            else:
-                store_dialog_sdp(dialog, forwarding_state.message.from_tag, None, forwarding_state.message)
+        if dialog.has_flag(FLAGS_NEEDING_STORED_SDP) and forwarding_state.message.body:
+            dialog.sender().update(put_exchanged_sdp, extract_sdp_to_store(forwarding_state.message), b"")
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
         transaction, and return it.
         """
-        if (
-            self.bridged_calls is not None
-            and (translated := self.bridged_calls.rewrite_response_for_other_leg(response)) is not None
-        ):
+        if (translated := self.bridged_calls.rewrite_response_for_other_leg(response)) is not None:
             message: Message = translated
             return message
         restored = restore_response_cseq(self.dialog_tracker, response)
         if restored is response and response.cseq_method == "INVITE":
             dialog = self.dialog_tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
             if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
-                return copy_response_with_cseq(response, read_invite_cseq(dialog.encoded_record))
+                return copy_response_with_cseq(response, dialog.invite_cseq)
         return restored
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Handle a response that matches no transaction, in case it belongs to a bridged call.
         Return True if it was consumed.
         """
-        return self.bridged_calls is not None and self.bridged_calls.on_unmatched_response(response)
+        return self.bridged_calls.on_unmatched_response(response)
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.core.request import ServerRequest
     from proxy.dialog.bridge import CallPartyReference, TransferState
-    from proxy.dialog.decoded import DialogRecord, Leg
     from proxy.dialog.dialog import Dialog
     from proxy.dialog.states import EndReason
+    from proxy.dialog.view import Party
     from proxy.sip.address import Address
     from proxy.sip.message import Message
 
@@ -49,7 +49,7 @@ class OwnRequestSender(Protocol):
     @property
     def late_answers(self) -> LateAnswerHandler: ...
     def end_call(self, dialog: Dialog, reason: EndReason) -> None: ...
-    def send_pending_byes(self, record: DialogRecord) -> None: ...
+    def send_pending_byes(self, dialog: Dialog) -> None: ...
     def send_due_requests_for_dialog(self, dialog_key: bytes, is_triggered_by_message: bool = False) -> None: ...
 
 
@@ -66,8 +66,7 @@ class LocalCallee(Protocol):
 
     def on_server_generated_request(
         self,
-        record: DialogRecord,
-        leg: Leg,
+        callee: Party,
         method: str,
         cseq: int,
         body: bytes,
@@ -78,8 +77,6 @@ class LocalCallee(Protocol):
 class BridgedCallHandler(Protocol):
     """Handles transferred and parked calls: `BridgeManager` in `features.b2bua`."""
 
-    @property
-    def in_dialog_sender(self) -> OwnRequestSender: ...
     @property
     def uas_for_call_parking(self) -> LocalCallee: ...
 

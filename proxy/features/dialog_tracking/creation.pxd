@@ -6,8 +6,7 @@ from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.loop_detection cimport original_via_branch_of_spiral
 from proxy.core.privacy cimport is_anonymous_uri, asks_for_identity_privacy
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.ended_call cimport extract_user_at_host
-from proxy.dialog.header cimport has_flag, set_flags, set_lifetime
+from proxy.dialog.account cimport extract_user_at_host
 from proxy.dialog.nat cimport caller_nat_address
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.tracker cimport DialogTracker

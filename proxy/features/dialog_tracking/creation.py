@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.loop_detection import original_via_branch_of_spiral
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
+from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import extract_user_at_host
-from proxy.dialog.header import has_flag, set_flags, set_lifetime
 from proxy.dialog.layout import (
     FLAG_CALLER_ANONYMOUS,
     FLAG_CALLER_AUTHENTICATED,
@@ -19,10 +16,8 @@ from proxy.dialog.layout import (
     FLAG_CALLER_TLS_VERIFIED,
     FLAG_SPIRALLED,
     FLAG_STORE_CALLER_SDP,
-    SHARING_TAG_INDEX,
 )
 from proxy.dialog.nat import caller_nat_address
-from proxy.dialog.record import replace_dialog_field
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.admission import (
@@ -87,9 +82,7 @@ class DialogCreator:
         """Create the record of an initial INVITE, or add options to it; return False if the table is full."""
         if forwarding_state.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime_s or sharing_tag:
-                forwarding_state.dialog.edit_encoded_record(
-                    partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
-                )
+                forwarding_state.dialog.update_or_retry(_put_dialog_options, flags, lifetime_s, sharing_tag)
             return True
         message = forwarding_state.message
         if message.via_count > 1:
@@ -100,7 +93,7 @@ class DialogCreator:
             )
             if outer_dialog is not None and outer_dialog.is_live:
                 forwarding_state.dialog_id = outer_dialog.did
-                outer_dialog.edit_encoded_record(partial(_with_dialog_options, FLAG_SPIRALLED, 0, EMPTY_BYTES))
+                outer_dialog.update_or_retry(_put_dialog_options, FLAG_SPIRALLED, 0, EMPTY_BYTES)
                 return True
         if self._calls_before_reserve <= 0:
             self._calls_before_reserve = self._table_reserve.count_calls_before_reserve()
@@ -117,7 +110,7 @@ class DialogCreator:
         forwarding_state.dialog = dialog
         if self._calls_before_reserve < 0:
             self._table_reserve.add_call(forwarding_state, dialog.key)
-        if has_flag(dialog.encoded_record, FLAG_CALLER_IS_GATEWAY):
+        if dialog.has_flag(FLAG_CALLER_IS_GATEWAY):
             store_caller_trunk(forwarding_state, dialog)
         return True
 
@@ -170,14 +163,14 @@ def _prevents_own_bye(invite: Message) -> bool:
     return invite.cseq > MAX_CSEQ_TO_GATEWAY or longest_uri > MAX_DIALOG_URI_BYTES
 
 
-def _with_dialog_options(flags: int, lifetime_s: int, sharing_tag: bytes, record: bytes) -> bytearray | None:
-    """Return a copy of a dialog record with `flags` added and its lifetime and sharing tag set.
-    Return None if that changes nothing.
-    """
-    draft = bytearray(replace_dialog_field(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record)
-    set_flags(draft, flags)
-    set_lifetime(draft, lifetime_s)
-    return None if draft == record else draft
+def _put_dialog_options(dialog: Dialog, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
+    """Add `flags`, and set the lifetime and the sharing tag unless empty. Return False if that changes nothing."""
+    before = dialog.flags, dialog.lifetime_s, dialog.sharing_tag
+    dialog.flags |= flags
+    dialog.lifetime_s = lifetime_s or dialog.lifetime_s
+    if sharing_tag:
+        dialog.sharing_tag = sharing_tag
+    return before != (dialog.flags, dialog.lifetime_s, dialog.sharing_tag)
 
 
 def _caller_identity_dialog_flags(forwarding_state: ForwardingState) -> int:

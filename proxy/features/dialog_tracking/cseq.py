@@ -16,9 +16,8 @@ from proxy.core.cseq import (
     read_cseq_offset,
 )
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.cseq_shift import copy_with_cseq_offset, cseq_before_forwarding, translate_cseq_for_forwarding
+from proxy.dialog.cseq_shift import cseq_before_forwarding, set_initial_cseq_shift, translate_cseq_for_forwarding
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
-from proxy.dialog.header import read_invite_cseq, read_own_cseq_to_callee
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
@@ -35,18 +34,14 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     message = forwarding_state.message
     if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding_state.flow_tokens:
         _store_cseq_offset_from_route(forwarding_state, dialog)
-    cseq = translate_cseq_for_forwarding(
-        dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
-    )
+    cseq = translate_cseq_for_forwarding(dialog.recipient(), message.cseq)
     if cseq == message.cseq or forwarding_state.original_cseq:
         return
     forwarding_state.original_cseq = message.cseq
     changes = forwarding_state.header_changes()
     changes.set_line_value(message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode()))
     if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
-        map_cseq = partial(
-            translate_cseq_for_forwarding, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
-        )
+        map_cseq = partial(translate_cseq_for_forwarding, dialog.recipient())
         for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():
             changes.set_line_value(index, value)
 
@@ -57,9 +52,8 @@ def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dia
     The offset is missing if the 2xx was forwarded by a node that did not have the record, as in a
     split brain.
     """
-    record = dialog.encoded_record
-    if not read_own_cseq_to_callee(record, dialog.callee_leg_offset):
-        received, shift = (read_invite_cseq(record), read_cseq_offset(forwarding_state.flow_tokens))
+    if not dialog.recipient().own_cseq:
+        received, shift = (dialog.invite_cseq, read_cseq_offset(forwarding_state.flow_tokens))
         if shift and received + shift <= MAX_CSEQ:
             store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
 
@@ -81,7 +75,8 @@ def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cse
 
     Resending the INVITE with trunk credentials raises its CSeq. Later requests get the same offset.
     """
-    dialog.edit_encoded_record(partial(copy_with_cseq_offset, tag, received_cseq, sent_cseq))
+    if (callee := dialog.find_party(tag)) is not None:
+        callee.update_or_retry(set_initial_cseq_shift, received_cseq, sent_cseq)
 
 
 def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) -> None:
@@ -90,7 +85,7 @@ def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) ->
     This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
     for the NOTIFY's sender.
     """
-    map_cseq = partial(cseq_before_forwarding, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller)
+    map_cseq = partial(cseq_before_forwarding, dialog.sender())
     for index, value in renumber_cseq_in_rack_and_event(forwarding_state.message, map_cseq).items():
         forwarding_state.header_changes().set_line_value(index, value)
 
@@ -102,7 +97,5 @@ def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
     dialog = tracker.match_dialog(response)
     if dialog is None:
         return response
-    cseq = cseq_before_forwarding(
-        dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
-    )
+    cseq = cseq_before_forwarding(dialog.recipient(), response.cseq)
     return response if cseq == response.cseq else copy_response_with_cseq(response, cseq)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from proxy.core.branch import Branch
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import LEG_FLAG_BYE_SEEN, LEG_FLAG_LOST_IN_CRASH
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.view import DialogView
 from proxy.subscriptions.user_calls import normalize_contact
 
 
@@ -19,7 +19,7 @@ def branch_contact_and_destination(branch: Branch) -> tuple[bytes, bytes]:
     return normalize_contact(phone.uri), b"" if client is None else client.address.hostport_with_uri_params
 
 
-def is_ringing_via_another_node(record: DialogRecord, unresponsive_branches: list[Branch]) -> bool:
+def is_ringing_via_another_node(record: DialogView, unresponsive_branches: list[Branch]) -> bool:
     """Return True if the callee of one of `unresponsive_branches` has an early dialog in `record`.
     That callee is then ringing, and its provisional response went through another cluster node.
     """
@@ -27,16 +27,16 @@ def is_ringing_via_another_node(record: DialogRecord, unresponsive_branches: lis
     return any(
         leg.state == DialogState.EARLY
         and not leg.flags & LEG_FLAG_LOST_IN_CRASH
-        and (normalize_contact(leg.contact), leg.destination) in phones
+        and (normalize_contact(leg.contact), leg.address) in phones
         for leg in record.callees
     )
 
 
-def mark_legs_lost_in_worker_crash(record: DialogRecord) -> bool:
+def mark_legs_lost_in_worker_crash(record: DialogView) -> bool:
     """Set `LEG_FLAG_LOST_IN_CRASH` on all callee legs of a dialog record, because the worker that
     had their transactions has crashed.
 
-    Always return True, which tells `Dialog.modify_record` to store the change.
+    Always return True, which tells `Dialog.update` to store the change.
     """
     for leg in record.callees:
         leg.flags |= LEG_FLAG_LOST_IN_CRASH
@@ -44,7 +44,7 @@ def mark_legs_lost_in_worker_crash(record: DialogRecord) -> bool:
 
 
 def end_early_dialogs_of_callee(
-    record: DialogRecord, to_tag: bytes, contact_and_destination: tuple[bytes, bytes], now_ms: int
+    record: DialogView, to_tag: bytes, contact_and_destination: tuple[bytes, bytes], now_ms: int
 ) -> bool:
     """End the early dialogs of one callee in a dialog record; return True if there were any.
 
@@ -55,7 +55,7 @@ def end_early_dialogs_of_callee(
     ended_legs = [
         leg
         for leg in early_legs
-        if leg.tag == to_tag or (normalize_contact(leg.contact), leg.destination) == contact_and_destination
+        if leg.tag == to_tag or (normalize_contact(leg.contact), leg.address) == contact_and_destination
     ]
     for leg in ended_legs:
         leg.state = DialogState.DELETED

@@ -9,11 +9,9 @@ from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
-from proxy.core.hooks import DialogObserver
+from proxy.core.hooks import FailoverObserver
 from proxy.core.request import ServerRequest
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.header import read_answered_ms, read_end_reason, read_owner_node, read_state
-from proxy.dialog.record import dialog_key, format_dialog_id
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.collaborators import SetupTakeover
@@ -36,15 +34,14 @@ END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
 
 
-class FailoverHooks(DialogObserver):
-    """Base class of `CallTracker` that tells a fork what other workers and nodes have done with its call."""
+class FailoverHooks(FailoverObserver):
+    """The part of dialog tracking that tells a fork what other workers and nodes have done with its call."""
 
     def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
         self.worker = worker
         self.dialog_tracker = dialog_tracker
         self.trusted_addresses = worker.features[GatewayAndTrustedAddresses]
         self.call_setup_takeover: SetupTakeover | None = None  # set if this worker resumes calls in setup
-        self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
 
     def on_initial_invite(self, request: ServerRequest) -> None:
         """Prepare to take the call over if another worker or node has already forwarded this INVITE.
@@ -72,15 +69,15 @@ class FailoverHooks(DialogObserver):
             return False
         if fork.server_transaction.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return False  # a resumed transfer needs the 2xx again
-        record = store.read_record(dialog.key)[0]
+        record = self.dialog_tracker.get_dialog(dialog.key)
         if record is None:
             return True
-        if format_dialog_id(record) != dialog.did or read_answered_ms(record):
+        if record.did != dialog.did or record.answered_ms:
             # two anycast nodes may both have forked it, and `are_responses_routed_to_anycast_peer` decides
             return not store.rules.is_anycast_cluster
-        if read_state(record) != STATE_DELETED:
+        if record.state != STATE_DELETED:
             return False
-        reason = read_end_reason(record)
+        reason = record.end_reason
         # a call that this worker has cancelled, as for a transfer, still owes its caller the 487
         return reason == END_REASON_FAILED or (reason == END_REASON_CANCELLED and not dialog.cancelled)
 
@@ -132,18 +129,18 @@ class FailoverHooks(DialogObserver):
           for which this node has received no response.
         """
         dialog, store = forwarding_state.dialog, self.dialog_tracker.store
-        if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.is_anycast_cluster:
+        if dialog is None or dialog.has_leg() or not store.rules.is_anycast_cluster:
             return False
-        payload = store.read_record(dialog.key)[0]
-        if payload is None or format_dialog_id(payload) != dialog.did:
+        current = self.dialog_tracker.get_dialog(dialog.key)
+        if current is None or current.did != dialog.did:
             return False
-        if read_answered_ms(payload) > 0:
+        if current.answered_ms > 0:
             return True
-        if has_response or read_state(payload) == STATE_UNCONFIRMED:
+        if has_response or current.state == STATE_UNCONFIRMED:
             return False
-        if read_state(payload) == STATE_DELETED or read_owner_node(payload) != store.rules.node_id:
+        if current.state == STATE_DELETED or current.owner_node != store.rules.node_id:
             return True
-        return is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), unresponsive_branches)
+        return is_ringing_via_another_node(current, unresponsive_branches)
 
     def take_over_orphaned_invite(self, invite: Message) -> None:
         """Flag the callee legs of an INVITE that this worker takes over from a crashed worker or node.
@@ -153,4 +150,4 @@ class FailoverHooks(DialogObserver):
         """
         dialog = self.dialog_tracker.find_dialog_created_by_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.modify_record(mark_legs_lost_in_worker_crash)
+            dialog.update(mark_legs_lost_in_worker_crash)

@@ -3,34 +3,33 @@
 from __future__ import annotations
 
 from collections import deque
-from functools import partial
 
 from proxy.core.branch import Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
+from proxy.core.hooks import ForkObserver
 from proxy.core.privacy import has_privacy_header
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.request import ServerRequest
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import count_legs, has_bridge_state, has_flag, read_state
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
 )
-from proxy.dialog.legs import is_gateway_party
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
+from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.bye_tracker import ByeTracker
 from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
+from proxy.features.dialog_tracking.collaborators import BridgedCallHandler, LateAnswerHandler
 from proxy.features.dialog_tracking.cseq import (
     store_cseq_offset_of_initial_invite,
 )
@@ -53,20 +52,27 @@ from proxy.features.dialog_tracking.setup_state import (
     remove_pending_invite_on_next_write,
     store_pending_invite_state,
 )
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
-STATE_DELETED = int(DialogState.DELETED)
 EMPTY_BYTES = b""
 _MAX_RECENT_ANSWERS = 4_096
 
 
-class ForkTracker(ByeTracker):
-    """Base class of `CallTracker` that handles a fork's events."""
+class ForkTracker(ForkObserver):
+    """The part of dialog tracking that handles a fork's events."""
 
-    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
-        super().__init__(worker, dialog_tracker)
+    # set by `CallTracker.connect`
+    late_answers: LateAnswerHandler
+    bridged_calls: BridgedCallHandler
+
+    def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker, byes: ByeTracker) -> None:
+        self.worker, self.dialog_tracker, self.byes = worker, dialog_tracker, byes
+        self.trusted_addresses = worker.features[GatewayAndTrustedAddresses]
+        self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         # the Via branch, To tag and payer of gateways' answers, in case another follows after the call has ended
         self.recent_answers: deque[tuple[bytes, bytes, bytes]] = deque(maxlen=_MAX_RECENT_ANSWERS)
@@ -76,11 +82,11 @@ class ForkTracker(ByeTracker):
         worker can take the call over. The call's setup timeout is extended too.
         """
         dialog = fork.forwarding.dialog
-        if dialog is not None and dialog.callee_leg_offset < 0:
+        if dialog is not None and not dialog.has_leg():
             dialog.extend_setup_deadline()
             self._identify_gateway_branches(fork, dialog)
             store_pending_invite_state(dialog, fork, self.pid)
-            if self.dialog_tracker.store.rules.replicated and self.peers_may_have_unreplicated_calls():
+            if dialog.store.rules.replicated and dialog.store.peer_replication_state() != PEERS_IN_SYNC:
                 _send_100_trying_now(fork)
 
     def _identify_gateway_branches(self, fork: Fork, dialog: Dialog) -> None:
@@ -99,32 +105,32 @@ class ForkTracker(ByeTracker):
         forwarding, client = fork.forwarding, branch.client_transaction
         if message is None:
             if forwarding.dialog is not None and forwarding.message.method == "BYE":
-                self._on_forwarded_bye_result(forwarding, status, branch)
+                self.byes.on_forwarded_bye_result(forwarding, status, branch)
             return
         dialog = self.reload_dialog(fork) if forwarding is None else forwarding.dialog
         if dialog is None or client is None:
             return
-        if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
-            self._on_forwarded_bye_result(forwarding, status, branch)
+        if dialog.has_leg() and message.cseq_method == "BYE":
+            self.byes.on_forwarded_bye_result(forwarding, status, branch)
             return
         contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact_set_by_policy
-        if dialog.callee_leg_offset < 0:
+        if not dialog.has_leg():
             self._on_initial_response(dialog, fork, branch, message, contact)
         if message.status < 200 or forwarding is None:
             return
-        if dialog.callee_leg_offset >= 0:
-            to_gateway = is_gateway_party(dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller)
+        if dialog.has_leg():
+            to_gateway = dialog.recipient().is_gateway()
             if to_gateway and not has_reached_recipient(forwarding, dialog, branch):
                 return
             self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
-            if has_bridge_state(dialog.encoded_record):
+            if dialog.has_bridge_state():
                 self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
-        if not has_flag(dialog.encoded_record, FLAGS_NEEDING_STORED_SDP):
-            return
-        if dialog.from_caller:
-            store_dialog_sdp(dialog, message.to_tag, forwarding.message, message)
-        else:
-            store_dialog_sdp(dialog, message.from_tag, message, forwarding.message)
+        if dialog.has_flag(FLAGS_NEEDING_STORED_SDP):
+            sender = dialog.sender() if dialog.has_leg() else dialog.find_party(message.to_tag, True)
+            if sender is not None:
+                sender.update(
+                    put_exchanged_sdp, extract_sdp_to_store(forwarding.message), extract_sdp_to_store(message)
+                )
 
     def _on_initial_response(
         self, dialog: Dialog, fork: BranchEventHandler, branch: Branch, message: Message, contact: bytes
@@ -162,8 +168,8 @@ class ForkTracker(ByeTracker):
             fork.answered_tag = message.to_tag
             payer = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
             self.recent_answers.append((branch.via_branch, fork.answered_tag, payer))
-            if read_state(dialog.encoded_record) == STATE_DELETED and require_bye_after_answer(dialog, message.to_tag):
-                self._send_pending_byes(dialog)
+            if not dialog.is_live and require_bye_after_answer(dialog, message.to_tag):
+                self.byes.sender.send_pending_byes(dialog)
         elif branch.is_gateway and message.status >= 200:
             on_answer_retransmitted(dialog)
 
@@ -183,7 +189,7 @@ class ForkTracker(ByeTracker):
         if forwarding_state.is_sender_unverified:
             sender_contact = EMPTY_BYTES
         dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
-        if has_bridge_state(dialog.encoded_record):
+        if dialog.has_bridge_state():
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: Fork) -> None:  # type: ignore[override]
@@ -193,7 +199,7 @@ class ForkTracker(ByeTracker):
         enough to find the dialog again if further 2xx responses arrive within 64*T1.
         """
         dialog = fork.forwarding.dialog
-        if dialog is not None and dialog.callee_leg_offset < 0:
+        if dialog is not None and not dialog.has_leg():
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
             self._expect_late_answers(fork, dialog)
 
@@ -215,7 +221,7 @@ class ForkTracker(ByeTracker):
         dialog = forwarding.dialog
         if dialog is None:
             return
-        if dialog.callee_leg_offset < 0:
+        if not dialog.has_leg():
             if dialog.staged_optional_fields is None and best_branch is not None and not fork.cancelled:
                 dialog.staged_optional_fields = record_branch_failure(forwarding, best_branch)
             # If this worker crashes before it forwards the failure, the callee retransmits it with
@@ -226,7 +232,7 @@ class ForkTracker(ByeTracker):
             self._expect_late_answers(fork, dialog)
         elif forwarding.message.method == "BYE" and best_branch is not None:
             status = 408 if best_branch.response is None else best_branch.status
-            self._on_forwarded_bye_result(forwarding, status, best_branch)
+            self.byes.on_forwarded_bye_result(forwarding, status, best_branch)
 
     def on_branch_ended(self, fork: Fork, branch: Branch, message: Message | None) -> None:  # type: ignore[override]
         """End the early dialog of a rejected or cancelled branch while the fork continues.
@@ -234,46 +240,38 @@ class ForkTracker(ByeTracker):
         BLF and call pickup depend on this.
         """
         dialog = fork.forwarding.dialog
-        if dialog is None or dialog.callee_leg_offset >= 0:
+        if dialog is None or dialog.has_leg():
             return
         store_pending_invite_state(dialog, fork, self.pid)
-        if not count_legs(dialog.encoded_record):
+        if not dialog.callees:
             return
         store = dialog.store
         if store.rules.is_anycast_cluster and message is None and not branch.has_provisional_response:
             payload = store.read_record(dialog.key)[0]
-            if payload is not None and is_ringing_via_another_node(decode_dialog_record(dialog.key, payload), [branch]):
+            if payload is not None and is_ringing_via_another_node(DialogView(dialog.key, payload), [branch]):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
-        phone, now_ms = branch_contact_and_destination(branch), store.wall_ms
-        dialog.modify_record(
-            partial(end_early_dialogs_of_callee, to_tag=tag, contact_and_destination=phone, now_ms=now_ms)
-        )
+        dialog.update(end_early_dialogs_of_callee, tag, branch_contact_and_destination(branch), store.wall_ms)
 
     def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
         """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""
         if fork.forwarding is None:
             return response.to_tag != fork.answered_tag
         dialog = fork.forwarding.dialog
-        if dialog is None:
-            return False
-        record = dialog.store.table.read(dialog.key)
-        return record is None or record != dialog.encoded_record or read_state(record) >= STATE_ANSWERED
+        return dialog is not None and (not dialog.is_current() or dialog.state >= STATE_ANSWERED)
 
     def hang_up_late_answer(self, fork: Fork, branch: Branch, response: Message) -> bool:  # type: ignore[override]
         """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
-        return bool(self.bridged_calls.in_dialog_sender.late_answers.on_branch_answer(fork, branch, response))
+        return bool(self.late_answers.on_branch_answer(fork, branch, response))
 
     def hang_up_stray_answer(self, response: Message, source: Address, listener: int, has_failed: bool) -> bool:
         """Hang up a gateway's late 2xx whose transaction is gone or `has_failed`. Return False to forward the 2xx."""
-        return bool(
-            self.bridged_calls.in_dialog_sender.late_answers.on_stray_answer(response, source, listener, has_failed)
-        )
+        return bool(self.late_answers.on_stray_answer(response, source, listener, has_failed))
 
     def _expect_late_answers(self, fork: Fork, dialog: Dialog) -> None:
         for branch in fork.branches:
             if branch.is_gateway and not 200 <= branch.status < 300:
-                self.bridged_calls.in_dialog_sender.late_answers.remember_attempt(fork, dialog, branch)
+                self.late_answers.remember_attempt(fork, dialog, branch)
 
 
 def _send_100_trying_now(fork: Fork) -> None:
@@ -284,17 +282,7 @@ def _send_100_trying_now(fork: Fork) -> None:
         fork.owner.send_response(100, b"Trying", b"", b"")
 
 
-def store_dialog_sdp(dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None) -> None:
-    """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
-    caller_sdp = b"" if caller is None else extract_sdp_to_store(caller)
-    callee_sdp = b"" if callee is None else extract_sdp_to_store(callee)
-
-    def edit(record: DialogRecord) -> bool:
-        leg = record.find_callee(tag)
-        if leg is None or not (caller_sdp or callee_sdp):
-            return False
-        record.caller.sdp = caller_sdp or record.caller.sdp
-        leg.sdp = callee_sdp or leg.sdp
-        return True
-
-    dialog.modify_record(edit)
+def put_exchanged_sdp(party: Party, own_sdp: bytes, other_sdp: bytes) -> bool:
+    """Record the SDP of a party and of its peer, for server-generated re-INVITEs. Return False if both are empty."""
+    party.sdp, party.other.sdp = own_sdp or party.sdp, other_sdp or party.other.sdp
+    return bool(own_sdp or other_sdp)

@@ -5,11 +5,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.cseq_shift cimport translate_cseq_for_forwarding
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport has_flag, read_leg_answered_ms
-from proxy.dialog.legs cimport (
-    host_of, is_gateway_party, read_party_address, read_party_routes, read_party_socket, read_party_trunk,
-)
-from proxy.dialog.validation cimport contact_of_request_recipient
+from proxy.dialog.view cimport Party
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
@@ -23,14 +19,13 @@ cpdef bint leads_to_gateway(
 @cython.locals(address=Address)
 cpdef store_callee_trunk(ForwardingState forwarding, Dialog dialog, Branch branch)
 cpdef store_caller_trunk(ForwardingState forwarding, Dialog dialog)
-@cython.locals(record=bytes, leg=Py_ssize_t, own=bytes, other=bytes)
-cpdef bint is_party_at(WorkerContext worker, Dialog dialog, bint is_caller, Address address) except -1
-@cython.locals(trunk=bytes)
+@cython.locals(own=bytes, other=bytes)
+cpdef bint is_party_at(WorkerContext worker, Party party, Address address) except -1
 cpdef identify_sender(ForwardingState forwarding, Dialog dialog)
-@cython.locals(record=bytes, leg=Py_ssize_t, to_caller=bint)
+@cython.locals(recipient=Party)
 cpdef bint exhausts_cseq(Dialog dialog, unsigned int cseq) except -1
 @cython.locals(
-    record=bytes, leg=Py_ssize_t, to_caller=bint, contact=bytes, routes=bytes, received_routes=bytes, is_spiral=bint,
+    recipient=Party, contact=bytes, routes=bytes, received_routes=bytes, is_spiral=bint,
 )
 cpdef route_by_record(ForwardingState forwarding, Dialog dialog)
 @cython.locals(index=int, listener=Address)

@@ -12,9 +12,8 @@ from typing import Final
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted_address
-from proxy.dialog.bridge import CallPartyReference, read_optional_field
 from proxy.dialog.dialog import Dialog
-from proxy.shm.named_values import decode_pairs, encode_pairs
+from proxy.dialog.view import Party
 from proxy.sip.message import Message
 
 _DIALOG_FIELD_FOR_CALLER_ID_HEADERS: Final = b"identity"
@@ -53,10 +52,10 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     )
 
 
-def stored_caller_id_headers(dialog: Dialog, party: CallPartyReference) -> bytes:
+def stored_caller_id_headers(party: Party) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
-    stored = dict(decode_pairs(read_optional_field(dialog.encoded_record, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)))
-    return stored.get(b"" if party.is_caller else party.callee_tag[:_MAX_STORED_CALLEE_TAG_BYTES], b"")
+    name = b"" if party.is_caller else party.tag[:_MAX_STORED_CALLEE_TAG_BYTES]
+    return party.dialog.get_entry(_DIALOG_FIELD_FOR_CALLER_ID_HEADERS, name)
 
 
 def has_privacy_header(lines: bytes) -> bool:
@@ -81,10 +80,4 @@ def _privacy_header_if_requested(changes: HeaderChanges) -> bytes:
 
 
 def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
-    def update(payload: bytes) -> dict[bytes, bytes]:
-        stored = dict(decode_pairs(read_optional_field(payload, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)))
-        if stored.get(name, b"") == lines:
-            return {}
-        return {_DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])}
-
-    dialog.update_optional_fields(update)
+    dialog.update_or_retry(Dialog.put_entry, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS, name, lines)

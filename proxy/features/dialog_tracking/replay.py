@@ -64,8 +64,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
-        legs = dialog.record().callees
-        self.ringing_destinations = {leg.destination for leg in legs if leg.state == DialogState.EARLY}
+        legs = dialog.callees
+        self.ringing_destinations = {leg.address for leg in legs if leg.state == DialogState.EARLY}
         self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
         self.policy_rerun_deadline = worker.now + _POLICY_REPLAY_TIMEOUT_S

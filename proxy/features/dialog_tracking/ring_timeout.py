@@ -16,9 +16,7 @@ from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.fork import Fork
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.record import read_dialog_string
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
 from proxy.transaction.timers import TimerOwner
@@ -40,9 +38,9 @@ def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
     if store.peer_replication_state() == PEERS_IN_SYNC:
         return False
     if store.rules.is_anycast_cluster:
-        is_replicated = DialogReplicationTimestamps(store.table).is_call_known_to_peers(dialog.encoded_record)
-        return is_replicated or dialog.record().node != store.rules.node_id
-    return bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
+        is_replicated = DialogReplicationTimestamps(store.table).is_call_known_to_peers(dialog.created_ms)
+        return is_replicated or dialog.node != store.rules.node_id
+    return bool(dialog.sharing_tag) or store.is_split_brain()
 
 
 def ringing_branches(fork: Fork) -> list[Branch]:

@@ -30,9 +30,8 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import read_optional_field_value
-from proxy.dialog.header import has_bridge_state
 from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
+from proxy.dialog.view import DialogView
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
@@ -102,7 +101,7 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
     if request is None or request.stored_invite_replay is not None:
         return
     encoded = _encode_setup_state(request, fork, worker_pid)
-    if encoded == read_optional_field_value(dialog.encoded_record, _SETUP_STATE_EXTENSION_NAME):
+    if encoded == dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME):
         return
     if fork.forwarding.gateways_tried is not None and dialog.staged_optional_fields is None:
         last_branch = fork.branches[-1]
@@ -137,7 +136,7 @@ def remove_pending_invite_on_next_write(dialog: Dialog) -> None:
     needs its stored INVITE until the ACK, because a transfer that is restarted after a crash sends
     that INVITE again.
     """
-    if not has_bridge_state(dialog.encoded_record):
+    if not dialog.has_bridge_state():
         dialog.queue_optional_field_for_next_write(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
@@ -166,11 +165,11 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
 
 
-def read_stored_failure_response(encoded_dialog: bytes) -> tuple[bytes, Address] | None:
-    """Return the final response in a failed call's encoded dialog record, and its destination.
+def read_stored_failure_response(call: DialogView) -> tuple[bytes, Address] | None:
+    """Return the final response in a failed call's dialog record, and its destination.
     Return None if they are absent or unusable.
     """
-    encoded = read_optional_field_value(encoded_dialog, _FINAL_RESPONSE_EXTENSION_NAME)
+    encoded = call.get_optional_field(_FINAL_RESPONSE_EXTENSION_NAME)
     try:
         sockaddr, response = _read_strings(encoded, 0, 2)
         return response, address_from_sockaddr(sockaddr)
@@ -183,23 +182,23 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
     call. The previous worker drops its fork when it sees that.
     """
 
-    def with_new_owner(record: bytes) -> dict[bytes, bytes]:
-        draft = bytearray(read_optional_field_value(record, _SETUP_STATE_EXTENSION_NAME))
+    def with_new_owner(dialog: Dialog) -> bool:
+        draft = bytearray(dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME))
         if len(draft) < _ENCODED_CALL_FIXED_PART_BYTES:
-            return {}
+            return False
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
         draft[11] = min(draft[11] + 1, 0xFF)
-        return {_SETUP_STATE_EXTENSION_NAME: bytes(draft)}
+        return dialog.put_optional_field(_SETUP_STATE_EXTENSION_NAME, bytes(draft))
 
-    dialog.update_optional_fields(with_new_owner)
+    dialog.update(with_new_owner)
 
 
-def load_pending_invite_state(record: bytes) -> CallSetupState | None:
-    """Decode the unanswered INVITE and its branches from an encoded dialog record. Return None if
+def load_pending_invite_state(dialog: DialogView) -> CallSetupState | None:
+    """Decode the unanswered INVITE and its branches from a dialog record. Return None if
     they are absent or unusable.
     """
-    encoded = read_optional_field_value(record, _SETUP_STATE_EXTENSION_NAME)
+    encoded = dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME)
     try:
         return CallSetupState(encoded) if encoded else None
     except ValueError:
@@ -208,7 +207,7 @@ def load_pending_invite_state(record: bytes) -> CallSetupState | None:
 
 def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None:
     """Return the branch with this Via branch parameter from an unanswered call's dialog record, or None."""
-    state = load_pending_invite_state(dialog.encoded_record)
+    state = load_pending_invite_state(dialog)
     for branch in () if state is None else state.branches:
         if branch.via_branch == via_branch:
             return branch

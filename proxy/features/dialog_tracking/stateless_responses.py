@@ -8,21 +8,16 @@ from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.deferred_messages import CalleeRoutingInfo, MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import read_caller_account
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
-    CALLER_NAT_ADDRESS_INDEX,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
-    LEG_NAT_ADDRESS_INDEX,
 )
-from proxy.dialog.legs import is_gateway_party
 from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogEvent
 from proxy.dialog.store import DialogStore
-from proxy.dialog.validation import contact_of_request_recipient
+from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite
 from proxy.features.dialog_tracking.gateway_byes import require_bye_after_answer
@@ -61,7 +56,7 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
             call_tracker.dialog_tracker.on_invite_failure_without_dialog(
                 response, parse_via(response.values(VIA)[1]).branch
             )
-        elif method == "INVITE" and status >= 200 and call_tracker.peers_may_have_unreplicated_calls():
+        elif method == "INVITE" and status >= 200 and call_tracker.failover.peers_may_have_unreplicated_calls():
             _store_2xx_of_unknown_call(call_tracker.dialog_tracker.store, response, source)
         _track_in_dialog_response(call_tracker, response, source)
         return
@@ -71,7 +66,7 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
     flags = 0
     if status >= 200 and stored is not None:
         flags = _store_branch_cdr_fields(call_tracker, dialog, stored, source)
-    elif status >= 200 and load_pending_invite_state(dialog.encoded_record) is not None:
+    elif status >= 200 and load_pending_invite_state(dialog) is not None:
         flags = _store_inferred_cdr_fields(call_tracker, dialog, response, source)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
@@ -83,10 +78,10 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
         dialog.on_provisional(response, socket, destination, EMPTY_BYTES, nat_address)
     else:
         remove_pending_invite_on_next_write(dialog)
-        leg = dialog.record().find_callee(response.to_tag)
+        leg = dialog.copy().find_party(response.to_tag)
         dialog.on_answer(response, socket, destination, EMPTY_BYTES, nat_address, flags)
         if leg is not None and leg.answered_at_ms:
-            if leg.flags & LEG_FLAG_GATEWAY:
+            if leg.is_gateway():
                 on_answer_retransmitted(dialog)
         elif flags & LEG_FLAG_GATEWAY:
             _on_gateway_answer(call_tracker, dialog, response)
@@ -98,10 +93,10 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
 
 def _on_gateway_answer(call_tracker: CallTracker, dialog: Dialog, response: Message) -> None:
     """Remember a gateway's first 2xx, so that its retransmissions are no late answers. Hang up if a BYE crossed it."""
-    payer = dialog.get_optional_field(b"forwarded_by") or read_caller_account(dialog.encoded_record)
-    call_tracker.recent_answers.append((response.branch, response.to_tag, payer))
+    payer = dialog.get_optional_field(b"forwarded_by") or dialog.account
+    call_tracker.forks.recent_answers.append((response.branch, response.to_tag, payer))
     if not dialog.is_live and require_bye_after_answer(dialog, response.to_tag):
-        call_tracker.bridged_calls.in_dialog_sender.send_pending_byes(dialog.record())
+        call_tracker.sender.send_pending_byes(dialog)
 
 
 def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
@@ -151,22 +146,20 @@ def _track_in_dialog_response(call_tracker: CallTracker, response: Message, sour
     dialog = call_tracker.dialog_tracker.match_dialog(response)
     if dialog is None or response.status < 200:
         return
-    has_arrived = _may_be_party(call_tracker, dialog, not dialog.from_caller, source)
+    has_arrived = _may_be_party(call_tracker, dialog.recipient(), source)
     if response.cseq_method == "BYE":
         sender = response_destination(response.via, parse_via(response.values(VIA)[1]))[0]  # our branch signs its host
-        is_verified = sender is not None and _may_be_party(call_tracker, dialog, dialog.from_caller, sender)
-        call_tracker.on_bye_result(dialog, response.cseq, response.status, not is_verified, has_arrived)
+        is_verified = sender is not None and _may_be_party(call_tracker, dialog.sender(), sender)
+        call_tracker.byes.on_bye_result(dialog, response.cseq, response.status, not is_verified, has_arrived)
     elif response.status < 300 and has_arrived:
-        contact = remote_target(response)
-        nat_address = nat_address_for_contact(contact, _stored_contact_if_behind_nat(dialog), source)
+        contact, responder = remote_target(response), dialog.recipient()
+        nat_address = nat_address_for_contact(contact, responder.nat_address and responder.contact, source)
         dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, nat_address)
 
 
-def _may_be_party(call_tracker: CallTracker, dialog: Dialog, is_caller: bool, address: Address) -> bool:
+def _may_be_party(call_tracker: CallTracker, party: Party, address: Address) -> bool:
     """Return False if the party is a gateway and `address` is not its own. A phone may be anywhere."""
-    if not is_gateway_party(dialog.encoded_record, dialog.callee_leg_offset, is_caller):
-        return True
-    return is_party_at(call_tracker.worker, dialog, is_caller, address)
+    return not party.is_gateway() or is_party_at(call_tracker.worker, party, address)
 
 
 def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:
@@ -212,12 +205,3 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             callee_addresses=callee,
         )
         update_dialog_or_defer_message(store, unmatched)
-
-
-def _stored_contact_if_behind_nat(dialog: Dialog) -> bytes:
-    """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
-    if dialog.from_caller:
-        nat_address = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX)
-    else:
-        nat_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
-    return contact_of_request_recipient(dialog) if nat_address else EMPTY_BYTES

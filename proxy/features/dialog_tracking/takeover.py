@@ -30,7 +30,6 @@ from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_proxy_request
 from proxy.core.request import ServerRequest
-from proxy.dialog.bridge import read_bridge_state, read_transfer_state
 from proxy.dialog.deferred_messages import (
     apply_deferred_message_to_dialog,
     decode_deferred_message,
@@ -38,21 +37,12 @@ from proxy.dialog.deferred_messages import (
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import (
-    has_bridge_state,
-    read_answered_ms,
-    read_created_ms,
-    read_ended_ms,
-    read_next_check_s,
-    read_owner_node,
     read_state,
 )
-from proxy.dialog.layout import (
-    CALLER_SOCKET_INDEX,
-    SHARING_TAG_INDEX,
-)
 from proxy.dialog.outage import Outage
-from proxy.dialog.record import dialog_key, read_dialog_string
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState
+from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
 from proxy.features.dialog_tracking.lost_ringing import RingingRecovery
@@ -110,9 +100,9 @@ def resume_stored_request(
         dialog = calls.dialog_tracker.find_dialog_created_by_invite(message, message.branch)
         if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
-        if dialog is not None and has_bridge_state(dialog.encoded_record):
+        if dialog is not None and dialog.has_bridge_state():
             return  # this server's own INVITE to a transfer target, which the transfer resumes
-        calls.take_over_orphaned_invite(message)
+        calls.failover.take_over_orphaned_invite(message)
     request = make_proxy_request(worker, message, source, listener)
     request.is_resumed_after_takeover = True
     request.run(core.policy)
@@ -152,7 +142,7 @@ class CallSetupFailover:
         self.network_outage_started_at = inf
         self.peer_resync_deadline = 0.0
         self.outage_ended_at_unix_ms = 0
-        self.call_tracker.call_setup_takeover, self.call_tracker.pid = self, pid
+        self.call_tracker.failover.call_setup_takeover, self.call_tracker.forks.pid = self, pid
 
     def _rule_for(self, state: CallSetupState) -> OwnershipRule:
         return find_ownership_rule(self.dialog_store, self.own_node_and_pid[1], *state.owner_node_and_pid)
@@ -178,7 +168,7 @@ class CallSetupFailover:
             is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
             must_wait = not (is_ringing and dialog.key in self.keys_of_calls_resumed_as_probe)
         if not must_wait and self._is_awaiting_peer_resync():
-            must_wait = read_created_ms(dialog.encoded_record) < self.outage_ended_at_unix_ms
+            must_wait = dialog.created_ms < self.outage_ended_at_unix_ms
         if not (must_wait and self._stored_invite_if_resumable_here(dialog)):
             return False
         self.dialog_keys_to_resume.add(dialog.key)
@@ -211,7 +201,7 @@ class CallSetupFailover:
         current = self.call_tracker.dialog_tracker.get_dialog(dialog.key)
         if self._is_handled_by_other_worker(fork, dialog) or current is None or current.state > STATE_EARLY:
             return True
-        return self.call_tracker.peers_may_have_unreplicated_calls() and (
+        return self.call_tracker.failover.peers_may_have_unreplicated_calls() and (
             is_callee_up or self._may_peer_receive_call_messages(dialog)
         )
 
@@ -222,9 +212,9 @@ class CallSetupFailover:
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
         self._poll_peer_state()
-        if fork.final_status or self.call_tracker.has_peer_node_sent_final_response(fork):
+        if fork.final_status or self.call_tracker.failover.has_peer_node_sent_final_response(fork):
             return True
-        state = load_pending_invite_state(self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record)
+        state = load_pending_invite_state(self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog)
         if state is None or not self._rule_for(state).drops_own_fork:
             return False
         if state.owner_node_and_pid[0] != self.own_node_and_pid[0]:
@@ -329,24 +319,23 @@ class CallSetupFailover:
         """
         layer, identity = self.worker.transaction_layer, self.worker.server_identity
         for rows in iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
-            for key, record in rows:
-                if self._is_own_recent_failure(key, record) and (stored := read_stored_failure_response(record)):
-                    socket = read_dialog_string(record, CALLER_SOCKET_INDEX)
+            for call in (DialogView(*row) for row in rows if read_state(row[1]) == STATE_DELETED):
+                if self._is_own_recent_failure(call) and (stored := read_stored_failure_response(call)):
+                    socket = call.caller.socket
                     if socket in identity.listener_by_socket:
                         layer.send_stateless(*stored, identity.listener_by_socket[socket])
 
-    def _is_own_recent_failure(self, key: bytes, record: bytes) -> bool:
-        """Return True if a call failed on this node less than timer H ago, and this worker is responsible for it."""
+    def _is_own_recent_failure(self, call: DialogView) -> bool:
+        """Return True if an ended call failed on this node less than timer H ago, and belongs to this worker."""
         worker, cluster, node = self.worker, self.dialog_store.cluster, self.own_node_and_pid[0]
         if (
-            read_state(record) != STATE_DELETED
-            or read_answered_ms(record)
-            or read_owner_node(record) != node
-            or worker.wall_ms - read_ended_ms(record) > worker.transaction_layer.transaction_timeout_s * 1_000
-            or not self.is_call_id_hash_of_this_worker(hash_call_id(key.partition(b"\0")[0]))
+            call.answered_ms
+            or call.owner_node != node
+            or worker.wall_ms - call.ended_ms > worker.transaction_layer.transaction_timeout_s * 1_000
+            or not self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id))
         ):
             return False
-        tag = read_dialog_string(record, SHARING_TAG_INDEX)
+        tag = call.sharing_tag
         return cluster is None or cluster.is_this_node_responsible_for_record(tag, node)
 
     def _is_awaiting_peer_resync(self) -> bool:
@@ -367,7 +356,7 @@ class CallSetupFailover:
                 state = self._stored_invite_if_resumable_here(dialog)
                 if dialog is None or state is None or not self._is_node_responsible(dialog, state):
                     continue
-                if dialog.record().created_ms < Outage(self.dialog_store.table).lost_setups_before_ms:
+                if dialog.created_ms < Outage(self.dialog_store.table).lost_setups_before_ms:
                     continue  # only a message can show that it is still ringing
                 deadline_ms = state.branches[-1].ring_deadline_ms
                 # until a callee rings, the INVITE needs retransmissions or a push
@@ -433,18 +422,18 @@ class CallSetupFailover:
         INVITE.
         """
         bridged_calls = self.call_tracker.bridged_calls
-        bridge = read_bridge_state(target_call.encoded_record)
+        bridge = target_call.bridge
         key = b"" if bridge is None else bridge.transfer_dialog_key
         dialog = self.call_tracker.dialog_tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:
             return False
-        transfer_state = read_transfer_state(dialog.encoded_record)
+        transfer_state = dialog.transfer
         if transfer_state is None or transfer_state.target_call_key != target_call.key:
             return False
         if dialog.key in bridged_calls.transfers or not bridged_calls.needs_invite_to_target(transfer_state):
             return False
         if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)):
-            bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key, is_triggered_by_message=True)
+            self.call_tracker.sender.send_due_requests_for_dialog(dialog.key, is_triggered_by_message=True)
         return True
 
     def attach_recovery_state_to_invite(self, request: ServerRequest, dialog: Dialog) -> None:
@@ -478,7 +467,7 @@ class CallSetupFailover:
             if not self._rule_for(state).drops_own_fork or not isinstance(server.transaction_user, ServerRequest):
                 return
             discard_invite_silently(server.transaction_user)
-        self.call_tracker.take_over_orphaned_invite(invite)
+        self.call_tracker.failover.take_over_orphaned_invite(invite)
         request = make_proxy_request(self.worker, invite, state.source, state.listener)
         self.attach_recovery_state_to_invite(request, self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog)
         if request.stored_invite_replay is not None:
@@ -490,13 +479,13 @@ class CallSetupFailover:
         The result is None if there are none, or if they are too old or otherwise unfit for a
         takeover.
         """
-        record, worker = dialog.encoded_record, self.worker
-        state = load_pending_invite_state(record) if read_state(record) < DialogState.CONFIRMED else None
+        worker = self.worker
+        state = load_pending_invite_state(dialog) if dialog.state < DialogState.CONFIRMED else None
         if state is None or not state.branches:
             return None
-        if read_state(record) > STATE_EARLY:  # a transfer may have missed the 2xx
+        if dialog.state > STATE_EARLY:  # a transfer may have missed the 2xx
             return state if state.listener == LISTENER_ID_FOR_OWN_REQUESTS else None
-        if read_next_check_s(record) <= worker.wall:
+        if dialog.next_check_at <= worker.wall:
             return None
         is_overdue = 0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
         if is_overdue or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:
@@ -515,7 +504,7 @@ class CallSetupFailover:
         listeners = self.worker.server_identity.listeners
         if dialog is None or state is None or state.listener == LISTENER_ID_FOR_OWN_REQUESTS:
             return None
-        socket = read_dialog_string(dialog.encoded_record, CALLER_SOCKET_INDEX)
+        socket = dialog.caller.socket
         if state.listener >= len(listeners) or listeners[state.listener].hostport_with_uri_params != socket:
             return None
         return state if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)) else None
@@ -528,8 +517,8 @@ class CallSetupFailover:
         """
         cluster, node = self.dialog_store.cluster, state.owner_node_and_pid[0]
         if cluster is None:
-            return read_owner_node(dialog.encoded_record) == self.own_node_and_pid[0]  # also after adopting its row
-        tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
+            return dialog.owner_node == self.own_node_and_pid[0]  # also after adopting its row
+        tag = dialog.sharing_tag
         return cluster.is_this_node_responsible_for_record(tag, node)
 
 

@@ -8,20 +8,16 @@ kept until the other node's record arrives.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.header import read_leg_state
+from proxy.dialog.dialog import infer_answer
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import dialog_key
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
-from proxy.dialog.states import DialogState
-from proxy.dialog.transitions import mark_leg_answered_without_2xx
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite, translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
@@ -157,8 +153,7 @@ def recover_unreplicated_dialog(tracker: DialogTracker, forwarding_state: Forwar
             if call is not None and call.did == did and call.is_live:
                 if _has_all_gateway_legs(call):
                     return None
-                leg = _callee_leg_from_request(forwarding_state, callee, caller == message.from_tag)
-                call.modify_record(partial(_add_callee_leg, new_leg=leg))
+                call.update(_add_missing_callee, forwarding_state, callee)
                 _restore_cseq_shift(call, callee, read_cseq_offset(forwarding_state.flow_tokens))
                 return tracker.match_dialog(message, did)
     return _placeholder_dialog_for_request(tracker, forwarding_state) if tracker.store.rules.replicated else None
@@ -166,10 +161,9 @@ def recover_unreplicated_dialog(tracker: DialogTracker, forwarding_state: Forwar
 
 def _has_all_gateway_legs(call: Dialog) -> bool:
     """Return True if a call went to a gateway and no answer can be missing, so that an unknown tag is made up."""
-    record = call.record()
-    if any(leg.answered_at_ms and record.is_gateway(leg, False) for leg in record.callees):
+    if any(leg.answered_at_ms and leg.is_gateway() for leg in call.callees):
         return True
-    return bool(record.gateways_tried) and not call.store.rules.replicated
+    return bool(call.gateways_tried) and not call.store.rules.replicated
 
 
 def may_peer_have_seen_answer(call: Dialog) -> bool:
@@ -177,7 +171,7 @@ def may_peer_have_seen_answer(call: Dialog) -> bool:
     store = call.store
     if not store.rules.replicated:
         return False
-    is_handled_here = call.record().owner_node == store.rules.node_id and not store.rules.is_anycast_cluster
+    is_handled_here = call.owner_node == store.rules.node_id and not store.rules.is_anycast_cluster
     return not is_handled_here or store.peer_replication_state() != PEERS_IN_SYNC
 
 
@@ -189,17 +183,8 @@ def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None
     the true one.
     """
     store = dialog.store
-    if request_method not in ("INVITE", "REFER") or store.peer_replication_state() == PEERS_IN_SYNC:
-        return
-
-    def mark_answered(record: bytes) -> bytes | None:
-        # read each time, because the offset changes if the record is reloaded
-        leg = dialog.callee_leg_offset
-        if read_leg_state(record, leg) != DialogState.EARLY:
-            return None
-        return mark_leg_answered_without_2xx(record, store, leg, store.wall_ms, True)
-
-    dialog.edit_encoded_record(mark_answered)
+    if request_method in ("INVITE", "REFER") and store.peer_replication_state() != PEERS_IN_SYNC:
+        dialog.update(infer_answer)
 
 
 def apply_cseq_offset_stored_in_route(tracker: DialogTracker, forwarding_state: ForwardingState) -> None:
@@ -225,9 +210,9 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
     tag `tag`. `shift` is the offset as found in a request's Route header. If `shift` is 0 and the
     INVITE has exactly one pending branch, the offset is derived from that branch's CSeq.
     """
-    state = load_pending_invite_state(dialog.encoded_record)
+    state = load_pending_invite_state(dialog)
     sent_cseqs = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
-    received = dialog.record().invite_cseq
+    received = dialog.invite_cseq
     if shift:
         store_cseq_offset_of_initial_invite(dialog, tag, received, received + shift)
     elif len(sent_cseqs) == 1 and sent_cseqs[0] > received:
@@ -255,27 +240,15 @@ def _placeholder_dialog_for_request(tracker: DialogTracker, forwarding_state: Fo
     )
 
 
-def _callee_leg_from_request(forwarding_state: ForwardingState, tag: bytes, from_caller: bool) -> Leg:
-    """Use an in-dialog request to build the callee leg that is missing from a dialog record.
+def _add_missing_callee(call: Dialog, request: ForwardingState, tag: bytes) -> bool:
+    """Add the early leg that an in-dialog request names. Return False if it exists or there are too many.
 
-    `tag` is the callee's tag, and `from_caller` is True if the caller sent the request. In that
-    case the Request-URI gives the callee's Contact, and the Route headers give the route set.
+    A request from the caller also gives the callee's Contact and route set.
     """
-    leg = Leg(tag, state=DialogState.EARLY)
-    if from_caller:
-        leg.contact, leg.route_set = (forwarding_state.request_uri, b",".join(forwarding_state.get_remaining_routes()))
-        leg.nat_address = (
-            forwarding_state.nat_address_from_flow_token(leg.contact) if forwarding_state.flow_tokens else b""
-        )
-    return leg
-
-
-def _add_callee_leg(record: DialogRecord, new_leg: Leg) -> bool:
-    """Add an early callee leg to a dialog record. Return False if the record already has that leg
-    or the maximum number of legs.
-    """
-    if len(record.callees) >= MAX_DIALOG_LEGS or record.find_callee(new_leg.tag) is not None:
+    if len(call.callees) >= MAX_DIALOG_LEGS or call.find_party(tag) is not None:
         return False
-    new_leg.caller_cseq, new_leg.socket = record.invite_cseq, record.caller.socket
-    record.callees.append(new_leg)
+    callee = call.add_callee(tag)
+    if call.caller.tag == request.message.from_tag:
+        callee.contact, callee.route_set = request.request_uri, b",".join(request.get_remaining_routes())
+        callee.nat_address = request.nat_address_from_flow_token(callee.contact) if request.flow_tokens else b""
     return True

@@ -8,8 +8,6 @@ from collections.abc import Callable, Mapping
 
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.request import ServerRequest
-from proxy.dialog.layout import SHARING_TAG_INDEX
-from proxy.dialog.record import read_dialog_string
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.transaction.states import TransactionState
@@ -74,11 +72,11 @@ class VirtualIpWatcher:
 
     def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
-        if calls is None or not calls.bridged_calls:
+        if calls is None:
             return
         for key in list(calls.bridged_calls.transfers):
             dialog = calls.dialog_tracker.get_dialog(key)
-            if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX) in sharing_tags:
+            if dialog is None or dialog.sharing_tag in sharing_tags:
                 calls.bridged_calls.suspend_transfer(key)
 
 

@@ -19,12 +19,8 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.policy_errors import should_log_nth_error
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
-from proxy.dialog.record import read_leg_field
-from proxy.dialog.validation import Validity, contact_of_request_recipient, validate_in_dialog_request
+from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.gateways.gateway import Gateway
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import NameValuePairs
@@ -89,8 +85,8 @@ class TrunkAuthentication:
         """
         forwarding, message = self.forwarding, self.forwarding.message
         dialog = forwarding.dialog
-        if dialog is not None and dialog.callee_leg_offset >= 0:
-            return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
+        if dialog is not None and dialog.has_leg():
+            return dialog.recipient().update(allocate_cseq, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
         is_standalone = not message.to_tag and message.method not in DIALOG_FORMING_METHODS
         has_dialog = dialog is not None
@@ -160,7 +156,7 @@ def _follows_dialog_route(forwarding_state: ForwardingState, target: Target) -> 
     stored for its dialog. Return False if its sender or the policy has directed it elsewhere.
     """
     dialog = forwarding_state.dialog
-    if dialog is None or not contact_of_request_recipient(dialog):
+    if dialog is None or not dialog.recipient().contact:
         return False
     validity = validate_in_dialog_request(
         dialog, forwarding_state.message, target.uri, forwarding_state.get_remaining_routes()
@@ -183,24 +179,6 @@ def find_gateway_of_call_leg(
         address, socket
     )
     return gateway
-
-
-def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
-    """Allocate a new CSeq for resending an in-dialog request with credentials.
-
-    `received_cseq` is the CSeq with which the request was received. Return 0 on failure.
-    """
-    cseq = 0
-    tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-    to_caller = not dialog.from_caller
-
-    def allocate(record: DialogRecord) -> bool:
-        nonlocal cseq
-        leg = record.find_callee(tag)
-        cseq = 0 if leg is None else allocate_cseq(leg, to_caller, received_cseq)
-        return cseq > 0
-
-    return cseq if dialog.modify_record(allocate) else 0
 
 
 def on_credentials_rejected(worker: WorkerContext, gateways: Gateways, gateway: Gateway, branch: Branch) -> None:

@@ -1,15 +1,12 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
-from proxy.dialog.header cimport clear_flags, has_flag, read_answered_ms, set_flags
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.commands cimport RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection cimport GatewaySelector
-from proxy.shm.packed cimport mutable_copy
 from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp
 
@@ -65,8 +62,3 @@ cdef class PendingSdpRewrite:
 cdef bytes _sdp_for_relay(MediaSession session, bytes sender_tag, bytes sdp)
 cpdef MediaSession load_media_session(Dialog dialog)
 cpdef store_media_session(Dialog dialog, MediaSession session)
-@cython.locals(draft=bytearray)
-cpdef bytearray _copy_with_media_session(bytes session, bytes record)
-cpdef bytes copy_dialog_with_call_quality(dict new_stats, bytes encoded_dialog)
-@cython.locals(draft=bytearray)
-cpdef bytearray _copy_without_media_session(dict new_stats, bytes record)

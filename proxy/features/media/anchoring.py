@@ -13,8 +13,6 @@ import cython
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
-from proxy.dialog.header import clear_flags, has_flag, read_answered_ms, set_flags
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
@@ -34,7 +32,7 @@ from proxy.sip.sdp import extract_sdp
 from proxy.sip.sdp_streams import fit_streams
 
 if not cython.compiled:
-    from proxy.shm.little_endian import mutable_copy
+    pass
 
 # gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
 SdpRewriteCallback = Callable[[bytes | None], None]
@@ -47,7 +45,7 @@ SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 def is_media_anchored(dialog: Dialog) -> bool:
     """Return True if a call's media is anchored at a media relay."""
-    return has_flag(dialog.encoded_record, FLAG_USES_MEDIA_RELAY)
+    return dialog.has_flag(FLAG_USES_MEDIA_RELAY)
 
 
 class MediaAnchor:
@@ -66,7 +64,7 @@ class MediaAnchor:
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
-        return dialog.edit_encoded_record(partial(_copy_with_media_session, session.encode()))
+        return bool(dialog.update(_put_media_session, session.encode()))
 
     def reload_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
@@ -195,7 +193,7 @@ class MediaAnchor:
             self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current_dialog is not None:
             stats = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog))
-            current_dialog.edit_encoded_record(partial(copy_dialog_with_call_quality, stats))
+            current_dialog.update(add_call_quality, stats)
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
@@ -229,12 +227,12 @@ class MediaAnchor:
             parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
-        if silent_parties and read_answered_ms(current_dialog.encoded_record):
+        if silent_parties and current_dialog.answered_ms:
             self.worker.counters.add(CALLS_WITH_ONE_WAY_AUDIO, 1)
             stats["silent"] = sorted(silent_parties)
         if recording:
             stats["recording"] = recording
-        current_dialog.edit_encoded_record(partial(_copy_without_media_session, stats))
+        current_dialog.update(_remove_media_session, stats)
 
 
 class PendingSdpRewrite:
@@ -317,9 +315,7 @@ class PendingSdpRewrite:
         self.relay_name = session.relay_name
         self.sent_command_count += 1
         self.session = session
-        self.encoded_stored_session = read_optional_field_value(
-            self.dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
-        )
+        self.encoded_stored_session = self.dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION)
         is_answer = session.carries_sdp_answer(self.message)
         self.sdp_for_relay = _sdp_for_relay(session, self.receiver.sender_tag, self.sdp)
         command = self.receiver.build_command(self.dialog, session, self.sdp_for_relay, is_answer)
@@ -339,7 +335,7 @@ class PendingSdpRewrite:
         if current_dialog is not None:
             self.dialog = current_dialog
             session = self.session
-            stored = read_optional_field_value(current_dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION)
+            stored = current_dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION)
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:
@@ -410,7 +406,7 @@ class PendingSdpRewrite:
         if session.relay_name:  # it may have received the offer, and only its response was lost
             session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
             self.media_anchor.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
-        self.dialog.edit_encoded_record(partial(_copy_without_media_session, {}))
+        self.dialog.update(_remove_media_session, {})
         self.callback(b"")
 
 
@@ -426,7 +422,7 @@ def _sdp_for_relay(session: MediaSession, sender_tag: bytes, sdp: bytes) -> byte
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return decode_media_session(read_optional_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION))
+    return decode_media_session(dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION))
 
 
 def store_media_session(dialog: Dialog, session: MediaSession) -> None:
@@ -434,31 +430,22 @@ def store_media_session(dialog: Dialog, session: MediaSession) -> None:
     dialog.set_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
 
 
-def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
-    """Return a copy of a dialog record with the media anchoring flag set and the encoded media
-    `session` stored in it.
-    """
-    draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, session))
-    set_flags(draft, FLAG_USES_MEDIA_RELAY)
-    return draft
+def _put_media_session(dialog: Dialog, session: bytes) -> bool:
+    """Mark a call as anchored, with this encoded session."""
+    dialog.media_relay_state = session
+    dialog.flags |= FLAG_USES_MEDIA_RELAY
+    return True
 
 
-def copy_dialog_with_call_quality(new_stats: CallQualityStatsDict, encoded_dialog: bytes) -> bytes:
-    """Return a copy of a dialog record with a media relay's call quality statistics added.
-
-    Nothing is added if the record's statistics are already final.
-    """
-    if not new_stats or has_flag(encoded_dialog, FLAG_CDR_WRITE_STARTED):
-        return encoded_dialog
-    stored = read_optional_field_value(encoded_dialog, _DIALOG_FIELD_FOR_CALL_QUALITY)
-    merged = merge_quality_stats(stored, add_packet_counts_of_previous_relays(stored, new_stats))
-    return copy_with_optional_field(encoded_dialog, _DIALOG_FIELD_FOR_CALL_QUALITY, merged)
+def add_call_quality(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:
+    """Add a media relay's statistics to a call. Return False if there are none, or the CDR is being written."""
+    stored = dialog.media_stats
+    dialog.media_stats = merge_quality_stats(stored, add_packet_counts_of_previous_relays(stored, new_stats))
+    return bool(new_stats) and not dialog.has_flag(FLAG_CDR_WRITE_STARTED)
 
 
-def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) -> bytearray:
-    """Return a dialog record without its media session, and with the final call quality `new_stats`."""
-    merged = merge_quality_stats(read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats)
-    record = copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
-    draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))
-    clear_flags(draft, FLAG_USES_MEDIA_RELAY)
-    return draft
+def _remove_media_session(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:
+    """Replace a call's media session with its final statistics."""
+    dialog.media_relay_state, dialog.media_stats = b"", merge_quality_stats(dialog.media_stats, new_stats)
+    dialog.flags &= ~FLAG_USES_MEDIA_RELAY
+    return True

@@ -3,7 +3,6 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport has_flag
 from proxy.features.media.anchored_fork cimport create_sdp_rewriting_fork
 from proxy.features.media.stateless_sdp cimport rewrite_sdp_for_stateless_forwarding
 from proxy.sip.address cimport Address

@@ -8,8 +8,6 @@ from typing import Any
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
-from proxy.dialog.bridge import read_bridge_state
-from proxy.dialog.header import has_flag
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor
@@ -35,11 +33,11 @@ class MediaHooks(Feature):
         if dialog is None:
             return None
         message = forwarding_state.message
-        if message.method == "UPDATE" and read_bridge_state(dialog.encoded_record) is not None:
+        if message.method == "UPDATE" and dialog.bridge is not None:
             return create_bridged_update_fork(forwarding_state, dialog)
-        if has_flag(dialog.encoded_record, FLAG_USES_MEDIA_RELAY):
+        if dialog.has_flag(FLAG_USES_MEDIA_RELAY):
             return create_sdp_rewriting_fork(forwarding_state, dialog)
-        if dialog.callee_leg_offset >= 0 and (forwarding_state.is_invite or message.body_end > message.body_start):
+        if dialog.has_leg() and (forwarding_state.is_invite or message.body_end > message.body_start):
             return create_sdp_rewriting_fork(forwarding_state, dialog)
         return None
 

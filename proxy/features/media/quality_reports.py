@@ -7,13 +7,11 @@ received from the other party, and identifies the call by both tags, which only 
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
-from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.blf.subscribe import event_package, requested_expires
 from proxy.features.media.quality import CallQualityStatsDict, merge_quality_stats
@@ -50,14 +48,8 @@ def _store_quality_report(tracker: DialogTracker, signer: BranchAndRouteSigner, 
         return
     call_id = internal_call_id(signer, match[1])
     first_tag, second_tag = (decrypt_tag(signer, tag) for tag in match.groups()[1:])
-    # some phones swap the tags
-    for caller, callee in ((second_tag, first_tag), (first_tag, second_tag)):
-        dialog = tracker.get_dialog(dialog_key(call_id, caller))
-        if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
-            dialog.modify_record(
-                partial(_add_reported_quality, reporter=_uri_user_part(message.from_uri), new_stats=metrics)
-            )
-            return
+    if (party := tracker.find_party_by_tags(call_id, first_tag, second_tag)) is not None:
+        party.dialog.update(_add_reported_quality, _uri_user_part(message.from_uri), metrics)
 
 
 def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
@@ -71,7 +63,7 @@ def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
     return metrics
 
 
-def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: CallQualityStatsDict) -> bool:
+def _add_reported_quality(record: Dialog, reporter: bytes, new_stats: CallQualityStatsDict) -> bool:
     """Store the metrics of a phone's voice quality report in the call's dialog record.
 
     They describe the audio that the reporting phone received, so they are stored under the party

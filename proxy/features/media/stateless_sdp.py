@@ -48,9 +48,9 @@ def rewrite_sdp_for_stateless_forwarding(
 
 def find_call_legs(worker: WorkerContext, dialog: Dialog) -> CallLegs | None:
     """Return the legs between which a request of `dialog` is relayed; None if no SDP can need a change."""
-    call_tracker = worker.features.get(CallTracker) if dialog.callee_leg_offset >= 0 else None
-    if call_tracker is not None and call_tracker.bridged_calls is not None:
-        legs: CallLegs | None = call_tracker.bridged_calls.find_call_legs(dialog, call_tracker.stores_sdp)
+    call_tracker = worker.features.get(CallTracker) if dialog.has_leg() else None
+    if call_tracker is not None:
+        legs: CallLegs | None = call_tracker.bridged_calls.find_call_legs(dialog, call_tracker.forks.stores_sdp)
         if legs is not None:
             return legs
     return CallLegs(worker, dialog) if MediaAnchor in worker.features else None

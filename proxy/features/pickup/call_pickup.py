@@ -22,13 +22,12 @@ from proxy.core.proxy_request import is_same_tenant
 from proxy.core.request import ServerRequest
 from proxy.core.targets import make_target_behind_nat
 from proxy.core.user import User
-from proxy.dialog.bridge import is_party_still_in_call
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.header import read_state
 from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import topology_hiding_state_of_leg
+from proxy.dialog.topology_hiding import read_hiding_state
+from proxy.dialog.view import DialogView
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
@@ -89,9 +88,7 @@ async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: byte
     if call_role is None or call_role.callee_leg is None or not call_role.is_ringing:
         return False
     call, caller = call_role.dialog_record, call_role.dialog_record.caller
-    phone = (
-        _find_registered_contact(request, call.from_uri, caller.contact) if is_party_still_in_call(call, True) else None
-    )
+    phone = _find_registered_contact(request, call.from_uri, caller.contact) if call.caller.is_in_call else None
     if _needs_bridge(request, call, is_caller_registered=phone is not None):
         _send_to_ringing_call(request, call, pickup_aor, b"", b"", b"")
         await worker.features[CallTracker].bridged_calls.retrieve_picked_up_call(request, call.key)
@@ -100,7 +97,7 @@ async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: byte
         await _pick_up_by_forking_invite(request, call, b"sip:" + pickup_aor if pickup_aor else b"")
         return True
     replaces = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, call_role.callee_leg.tag)
-    hiding_state = topology_hiding_state_of_leg(call, call_role.callee_leg)
+    hiding_state = read_hiding_state(call_role.callee_leg)
     if hiding_state is not None:
         replaces = encrypt_dialog_ids_in_header(worker.branch_and_route_signer, hiding_state, False, replaces)
     request.add_header(b"Replaces", replaces)
@@ -109,7 +106,7 @@ async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: byte
     return True
 
 
-def _needs_bridge(request: ProxyRequest, call: DialogRecord, is_caller_registered: bool) -> bool:
+def _needs_bridge(request: ProxyRequest, call: DialogView, is_caller_registered: bool) -> bool:
     """Return True if an INVITE with Replaces would be rejected, and the call can be bridged instead.
 
     Its receiver may be a browser, or use another kind of encryption than it would be offered.
@@ -118,7 +115,7 @@ def _needs_bridge(request: ProxyRequest, call: DialogRecord, is_caller_registere
     dialog = None if tracker is None else tracker.get_dialog(call.key)
     if tracker is None or dialog is None:
         return False
-    if not (tracker.store.rules.is_anycast_cluster or tracker.store.is_owned_by_this_node(dialog.encoded_record)):
+    if not (tracker.store.rules.is_anycast_cluster or dialog.is_owned()):
         return False
     sdps = load_media_session(dialog).sdp_from(call.caller.tag), extract_sdp(request.message)
     receiver, sender = map(profile_of_sdp, sdps if is_caller_registered else sdps[::-1])
@@ -179,7 +176,7 @@ def _find_registered_contact(request: ServerRequest, user: bytes, contact: bytes
     return None
 
 
-async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
+async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogView, user: bytes) -> None:
     """Pick up a ringing call whose caller, such as a carrier, cannot be sent Replaces.
 
     The pickup phone's own call gets a 180. The caller's INVITE is then forked to that phone, with a
@@ -209,7 +206,7 @@ async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogRecord, 
 
 
 def _send_to_ringing_call(
-    request: ProxyRequest, call: DialogRecord, user: bytes, contact: bytes, nat_address: bytes, replaces_headers: bytes
+    request: ProxyRequest, call: DialogView, user: bytes, contact: bytes, nat_address: bytes, replaces_headers: bytes
 ) -> None:
     """Have the ringing call's worker add a branch to `contact`; without `replaces_headers`, to this server."""
     worker = request.worker
@@ -237,7 +234,7 @@ def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> N
     add = partial(
         _add_branch, worker, key, user, make_target_behind_nat(contact, nat_address, socket), replaces_headers
     )
-    if (takeover := worker.features[CallTracker].call_setup_takeover) is None:
+    if (takeover := worker.features[CallTracker].failover.call_setup_takeover) is None:
         add()
     else:
         takeover.run_with_fork(key, add)

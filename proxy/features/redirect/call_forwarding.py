@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from proxy.core.fork import Fork
 from proxy.core.relay_future import RelayFuture
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
@@ -112,12 +112,8 @@ def _message_before_media_relay(request: ProxyRequest) -> Message:
 def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
     """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
-    def store_user(record: DialogRecord) -> bool:
-        record.forwarded_by = user
-        return True
-
     if request.dialog is not None:
-        request.dialog.modify_record(store_user)
+        request.dialog.update_or_retry(Dialog.put_optional_field, b"forwarded_by", user)
 
 
 def _next_redirect_uri(

@@ -189,7 +189,7 @@ class StirShakenCallState(TimerOwner):
         }
         if fields != self.cdr_fields_stored_in_dialog:
             self.cdr_fields_stored_in_dialog = fields
-            dialog.update_optional_fields(lambda record: fields)
+            dialog.update_or_retry(lambda call: sum(call.put_optional_field(*field) for field in fields.items()))
 
     def _current_uri_and_headers(self) -> object:
         forwarding = self.request.forwarding

@@ -2,8 +2,7 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport has_flag
-from proxy.dialog.record cimport read_dialog_string, read_leg_field
+from proxy.dialog.view cimport Party
 from proxy.features.toll_fraud.protected cimport (
     GatewayAndTrustedAddresses, normalize_host_of_address,
 )
@@ -13,8 +12,7 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FLAG_CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
-cdef int LEG_DESTINATION_INDEX, SOURCE_ADDRESS_INDEX
+cdef int FLAG_CALLER_TLS_VERIFIED
 cdef int TARGET_FROM_REGISTRATION_FLAG, TARGET_DENIED_AS_TOLL_FRAUD_FLAG
 cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
 cdef int TARGET_FROM_3XX_OR_REFER_FLAG
@@ -25,11 +23,11 @@ cpdef bint is_destination_allowed(
 ) except -1
 @cython.locals(protected=GatewayAndTrustedAddresses)
 cpdef bint is_gateway_or_trusted_address(WorkerContext worker, Address address) except -1
-@cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
-               source=bytes, is_verified=bint, is_party=bint)
+@cython.locals(dialog=Dialog, method=str, seen_at=bytes, is_verified=bint, is_party=bint)
 cdef bint _is_address_allowed_for_dialog(
     ForwardingState forwarding_state, Target target, Address address
 ) except -1
+cdef bint _needs_no_address_check(Party party) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
 cdef bint _route_proves_recipient_is_trusted(ForwardingState forwarding_state) except -1

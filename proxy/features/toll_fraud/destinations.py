@@ -22,18 +22,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.core.signing.flow_token import sign_callee_contact
-from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_flag
 from proxy.dialog.layout import (
-    CALLER_CONTACT_INDEX,
     FLAG_CALLER_TLS_VERIFIED,
-    LEG_CONTACT_INDEX,
-    LEG_DESTINATION_INDEX,
-    SOURCE_ADDRESS_INDEX,
 )
-from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_TARGET
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
@@ -254,15 +248,9 @@ def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Ta
     there.
     """
     dialog, method = forwarding_state.dialog, forwarding_state.message.method
-    if dialog is not None and dialog.callee_leg_offset >= 0:
-        payload, leg = dialog.encoded_record, dialog.callee_leg_offset
-        # OpenSIPS records no source
-        seen_at = source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
-        is_verified = not source
-        if dialog.from_caller:
-            seen_at = read_leg_field(payload, leg, LEG_DESTINATION_INDEX)
-        elif has_flag(payload, FLAG_CALLER_TLS_VERIFIED):
-            is_verified = True
+    if dialog is not None and dialog.has_leg():
+        recipient = dialog.recipient()
+        seen_at, is_verified = recipient.address, _needs_no_address_check(recipient)
         if is_verified or seen_at:
             is_party = is_verified or _is_address_allowed_for_party(forwarding_state.worker, seen_at, address, method)
             # on the second pass of a spiral, the Route parameters prove the party
@@ -298,12 +286,12 @@ def _dials_number_not_signed_in_route(forwarding_state: ForwardingState, request
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     """Return True if the Request-URI of a re-INVITE dials a number that is new to its dialog."""
-    payload = dialog.encoded_record
-    if dialog.from_caller:
-        contact = read_leg_field(payload, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
-    else:
-        contact = read_dialog_string(payload, CALLER_CONTACT_INDEX)
-    return _dials_new_number(request_uri, contact, dialog.get_optional_field(b"number"))
+    return _dials_new_number(request_uri, dialog.recipient().contact, dialog.outgoing_called_number)
+
+
+def _needs_no_address_check(party: Party) -> bool:
+    """Return True for a caller that its TLS certificate identified, and in calls of OpenSIPS, which have no source."""
+    return (party.is_caller and party.dialog.has_flag(FLAG_CALLER_TLS_VERIFIED)) or not party.dialog.source
 
 
 def _route_proves_recipient_is_trusted(forwarding_state: ForwardingState) -> bool:
@@ -432,18 +420,13 @@ def _signed_trusted_host_route_param(forwarding_state: ForwardingState, name: by
 # -- requests that the server originates -----------------------------------------------------------
 
 
-def may_send_generated_in_dialog_request(
-    worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool, method: str, address: Address
-) -> bool:
+def may_send_generated_in_dialog_request(worker: WorkerContext, party: Party, method: str, address: Address) -> bool:
     """Return True if toll fraud protection lets a server-generated in-dialog request go to
     `address`. A denial is logged.
     """
-    if not is_gateway_or_trusted_address(worker, address):
+    if not is_gateway_or_trusted_address(worker, address) or _needs_no_address_check(party):
         return True
-    if not record.source or (to_caller and record.flags & FLAG_CALLER_TLS_VERIFIED):
-        return True  # OpenSIPS records no source
-    seen_at = record.source if to_caller else leg.destination
-    is_allowed = _is_address_allowed_for_party(worker, seen_at, address, method)
+    is_allowed = _is_address_allowed_for_party(worker, party.address, address, method)
     return is_allowed or _deny_server_originated_request(worker, method, address)
 
 

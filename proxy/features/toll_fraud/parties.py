@@ -6,15 +6,9 @@ authenticated, and the callee is the owner of the binding that answered.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import is_party_still_in_call
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import caller_account
-from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_field
+from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
@@ -30,45 +24,29 @@ from proxy.sip.uri import parse_uri
 from proxy.subscriptions.user_calls import normalize_contact
 
 
-class DialogParty(NamedTuple):
-    """The verified identity of a dialog's caller or callee: its AoR, its host and its registered
-    binding, as far as known.
-    """
-
-    aor: bytes  # user@domain; empty unless it is known to be a local user
-    host: bytes  # where the INVITE came from, or was sent to
-    binding: Target | None  # the registered contact at that end, if there is one
+def verified_aor(worker: WorkerContext, party: Party) -> bytes:
+    """Return a party's user@domain; empty unless it is known to be a local user, and still in the call."""
+    is_verified = (
+        party.account or Authentication not in worker.features if party.is_caller else find_binding_of(worker, party)
+    )
+    return party.account or local_aor(worker, party.uri) if is_verified and party.is_in_call else b""
 
 
-def find_sender_and_receiver(worker: WorkerContext, dialog: Dialog) -> tuple[DialogParty, DialogParty]:
-    """Return the two parties of `dialog`: first the one that sent the current in-dialog request,
-    then the one that will receive it.
-    """
-    record = dialog.record()
-    leg = record.find_callee(read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)) or Leg()
-    caller = find_dialog_party(worker, record, leg, True)
-    callee = find_dialog_party(worker, record, leg, False)
-    return (caller, callee) if dialog.from_caller else (callee, caller)
+def find_binding_of(worker: WorkerContext, party: Party) -> Target | None:
+    """Return the registered contact at a party's end of the call, or None."""
+    if not party.is_in_call:
+        return None
+    aor = party.account or local_aor(worker, party.uri)
+    contact_must_match = party.is_caller or bool(party.flags & LEG_FLAG_CALLEE_IS_EXTERNAL)
+    binding = _find_binding_at_host(worker, aor, party.contact, initial_host_of(party), contact_must_match)
+    if binding is None and party.is_caller and party.account:  # it has authenticated, so its address does not matter
+        return _find_binding_by_contact(get_live_bindings(worker, aor), party.contact)
+    return binding
 
 
-def find_dialog_party(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool) -> DialogParty:
-    """Return the verified identity of the dialog's caller if `is_caller` is True, or else that of
-    the callee on `leg`.
-    """
-    address = record.source if is_caller else leg.destination
-    host = canonical_uri_host(b"sip:" + address) if address else b""
-    if not is_party_still_in_call(record, is_caller):
-        return DialogParty(b"", host, None)
-    if not is_caller:
-        aor = record.answered_by_aor or local_aor(worker, record.to_uri)
-        binding = _find_binding_at_host(worker, aor, leg.contact, host, bool(leg.flags & LEG_FLAG_CALLEE_IS_EXTERNAL))
-        return DialogParty(aor if binding is not None else b"", host, binding)
-    account, claimed = caller_account(record), local_aor(worker, record.from_uri)
-    binding = _find_binding_at_host(worker, account or claimed, record.caller.contact, host, True)
-    # the user has authenticated, so the phone's address does not matter
-    if account and binding is None:
-        binding = _find_binding_by_contact(get_live_bindings(worker, account), record.caller.contact)
-    return DialogParty(account if account or Authentication in worker.features else claimed, host, binding)
+def initial_host_of(party: Party) -> bytes:
+    """Return the canonical host that the INVITE came from or was sent to; empty if unknown."""
+    return canonical_uri_host(b"sip:" + party.address) if party.address else b""
 
 
 def _find_binding_at_host(

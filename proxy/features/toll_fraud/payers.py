@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.user import User
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.ended_call import caller_account
+from proxy.dialog.dialog import Dialog
 from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.parties import get_live_bindings, local_aor
 
@@ -21,7 +20,7 @@ def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
     return User(name, realm, domain)
 
 
-def user_billed_for_parking_recall(worker: WorkerContext, record: DialogRecord, target: bytes) -> User | None:
+def user_billed_for_parking_recall(worker: WorkerContext, record: Dialog, target: bytes) -> User | None:
     """Return the user to bill when a parked call times out and is sent back to `target`.
 
     The recalled user pays. The result is None if `target` is not known to be a local user, for
@@ -29,5 +28,5 @@ def user_billed_for_parking_recall(worker: WorkerContext, record: DialogRecord, 
     call from the address of that PBX or gateway.
     """
     aor = local_aor(worker, target)
-    is_verified = aor in (record.forwarded_by, caller_account(record)) or Authentication not in worker.features
+    is_verified = aor in (record.forwarded_by, record.account) or Authentication not in worker.features
     return user_for_aor(worker, aor) if aor and (is_verified or get_live_bindings(worker, aor)) else None

@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_REFER
+from proxy.dialog.view import Party
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
 from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
-from proxy.features.toll_fraud.parties import DialogParty, are_in_same_tenant, find_sender_and_receiver
+from proxy.features.toll_fraud.parties import are_in_same_tenant, initial_host_of, verified_aor
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, normalize_host_of_address
 from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import FORBIDDEN_REFERS
@@ -41,26 +41,26 @@ async def identify_refer_sender(policy: Callable[[Any], Coroutine[Any, Any, None
     forwarding: ForwardingState = request.forwarding
     if not may_refer_without_authentication(forwarding) and not _is_checked_by_peer_node(forwarding):
         dialog = request.dialog
-        transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
-        parties = _sender_and_recipient_in_dialog(forwarding)
+        transfer_state = None if dialog is None else dialog.transfer
+        sender = _find_sender(forwarding)
         # a worker accepted this REFER before it crashed
         if transfer_state is not None and transfer_state.refer_request == request.message.data:
             forwarding.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
-        elif parties is not None and _is_sent_by_user(forwarding, parties[0]):
-            forwarding.authenticated_caller = parties[0].aor
+        elif sender is not None and _is_sent_by(forwarding, sender) and (aor := verified_aor(request.worker, sender)):
+            forwarding.authenticated_caller = aor
         elif request.is_from_us and await authenticate(request, must_own_uri=False) is None:
             return
     await policy(request)
 
 
-def _is_sent_by_user(forwarding_state: ForwardingState, sender: DialogParty) -> bool:
-    """Return True if an in-dialog request really comes from the local user `sender`.
+def _is_sent_by(forwarding_state: ForwardingState, sender: Party) -> bool:
+    """Return True if an in-dialog request really comes from the host of `sender`.
 
     `sender` is the party of the dialog that the request's From and To tags identify as its sender.
     """
     # a callee can copy the caller's tag
     has_direction = forwarding_state.message.from_tag != forwarding_state.message.to_tag
-    return has_direction and bool(sender.aor) and sender.host == normalize_host_of_address(forwarding_state.source)
+    return has_direction and initial_host_of(sender) == normalize_host_of_address(forwarding_state.source)
 
 
 def _is_checked_by_peer_node(forwarding_state: ForwardingState) -> bool:
@@ -83,15 +83,11 @@ def may_refer_without_authentication(forwarding_state: ForwardingState) -> bool:
     )
 
 
-def _sender_and_recipient_in_dialog(forwarding_state: ForwardingState) -> tuple[DialogParty, DialogParty] | None:
-    """Return the sender and the recipient of an in-dialog request; None if it has no dialog record."""
+def _find_sender(forwarding_state: ForwardingState) -> Party | None:
+    """Return the sender of an in-dialog request; None if it has no dialog record."""
     observer = forwarding_state.worker.features.dialog_observer
     dialog = None if observer is None or not forwarding_state.message.to_tag else observer.find_dialog(forwarding_state)
-    return (
-        None
-        if dialog is None or dialog.callee_leg_offset < 0
-        else find_sender_and_receiver(forwarding_state.worker, dialog)
-    )
+    return None if dialog is None or not dialog.has_leg() else dialog.sender()
 
 
 def refer_denial_reason(forwarding_state: ForwardingState, targets: list[Target] | None) -> bytes:
@@ -102,10 +98,12 @@ def refer_denial_reason(forwarding_state: ForwardingState, targets: list[Target]
         return b""
     if not forwarding_state.authenticated_caller:
         return REASON_UNKNOWN_SENDER
-    parties = _sender_and_recipient_in_dialog(forwarding_state)
-    if parties is None and is_dialog_record_missing(forwarding_state):
+    sender = _find_sender(forwarding_state)
+    if sender is None and is_dialog_record_missing(forwarding_state):
         return _REASON_UNKNOWN_DIALOG
-    recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
+    recipients = [target.aor for target in targets or ()] + (
+        [verified_aor(forwarding_state.worker, sender.other)] if sender else []
+    )
     if all(
         are_in_same_tenant(forwarding_state.worker, forwarding_state.authenticated_caller, aor)
         for aor in recipients

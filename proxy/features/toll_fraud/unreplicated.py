@@ -11,8 +11,7 @@ from __future__ import annotations
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.targets import target_for_request_uri
-from proxy.dialog.layout import LEG_DESTINATION_INDEX
-from proxy.dialog.record import dialog_key, read_leg_field
+from proxy.dialog.record import dialog_key
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_pstn_number_at_trusted_host
@@ -50,7 +49,7 @@ def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding_state: Forwa
     dialog = tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
-    return bool(read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX))
+    return bool(dialog.recipient().address)
 
 
 async def drop_request_of_unreplicated_dialog(request: ProxyRequest) -> None:

@@ -17,13 +17,13 @@ import cython
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
-    topology_hiding_state_of_leg,
+    read_hiding_state,
 )
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, rewrite_message
@@ -126,18 +126,18 @@ def _header_changes_for_b2bua_mode(
     return changes | (header_changes_for_cseq_shift(message, -shift) if shift else {})
 
 
-def rewrite_tag_and_cseq_for_recipient(
-    signer: BranchAndRouteSigner, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
-) -> bytes:
+def rewrite_tag_and_cseq_for_recipient(signer: BranchAndRouteSigner, recipient: Party, request: bytes) -> bytes:
     """Return a server-generated in-dialog request with the tag and CSeq that its receiver knows.
 
     These differ from the dialog record's only in B2BUA mode; otherwise the request is unchanged.
     """
-    hiding_state = topology_hiding_state_of_leg(record, callee) if record.topology_hiding else None
+    hiding_state = read_hiding_state(recipient)
     if hiding_state is None or not hiding_state.is_b2bua:
         return request
     message = parse(request)
-    return rewrite_message(message, _header_changes_for_b2bua_mode(signer, hiding_state, not to_caller, message))
+    return rewrite_message(
+        message, _header_changes_for_b2bua_mode(signer, hiding_state, not recipient.is_caller, message)
+    )
 
 
 def encode_masking_flags_and_cseq_offset(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:

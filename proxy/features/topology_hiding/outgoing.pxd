@@ -2,7 +2,6 @@ cimport cython
 
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.header cimport count_legs, has_bridge_state, leg_offset_at
 from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.route_set cimport remote_target

@@ -13,7 +13,6 @@ import cython
 from proxy.core.forwarding import ForwardingState
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import count_legs, has_bridge_state, leg_offset_at
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
@@ -119,11 +118,9 @@ def _outgoing_leg_hiding_state(dialog: Dialog, hiding_state: TopologyHidingState
     Normally that is `hiding_state`, the state of the dialog in which the request arrived. In a
     bridged call the request leaves in another dialog, `dialog`, and that dialog's state applies.
     """
-    if not has_bridge_state(dialog.encoded_record) or dialog.callee_leg_offset < 0:
+    if not dialog.has_bridge_state() or not dialog.has_leg():
         return hiding_state
-    return read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset) or topology_hiding_state_after_transfer(
-        hiding_state
-    )
+    return read_hiding_state(dialog.sender()) or topology_hiding_state_after_transfer(hiding_state)
 
 
 def _hiding_state_from_request(
@@ -164,9 +161,7 @@ def find_topology_hiding_state_of_invite(worker: WorkerContext, request: Message
     """
     key = dialog_key(request.call_id, request.from_tag)
     dialog = None if worker.dialog_tracker is None else worker.dialog_tracker.get_dialog(key)
-    hiding_state = None
-    if dialog is not None and count_legs(dialog.encoded_record):
-        hiding_state = read_hiding_state(dialog.encoded_record, leg_offset_at(0))
+    hiding_state = read_hiding_state(dialog.callees[0]) if dialog is not None and dialog.callees else None
     if hiding_state is None:
         return None
     return TopologyHidingState(hiding_state.flags, hiding_state.call_id_prefix, hiding_state.server_routes)

@@ -10,8 +10,8 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, find_leg_offset
-from proxy.dialog.topology_hiding import TopologyHidingState, topology_hiding_state_of_leg
+from proxy.dialog.record import dialog_key
+from proxy.dialog.topology_hiding import TopologyHidingState, read_hiding_state
 from proxy.features.topology_hiding.b2bua_tags import decrypt_dialog_ids_in_header, encrypt_dialog_ids_in_header
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.sip.header_ids import REPLACES
@@ -37,9 +37,7 @@ def find_referenced_dialog(worker: WorkerContext, request: Message, dialog_id: b
                 dialog = worker.dialog_tracker.get_dialog(key)
                 if dialog is None or dialog.did != dialog_id:
                     continue
-                legs = [find_leg_offset(dialog.encoded_record, leg_tag) for leg_tag in tags]
-                dialog.callee_leg_offset = max(legs)
-                if dialog.callee_leg_offset >= 0:
+                if any(dialog.select_sender(leg_tag, True) for leg_tag in tags):
                     return dialog
     return None
 
@@ -72,15 +70,11 @@ def translate_replaces(worker: WorkerContext, request: Message) -> Message | Non
     received = request.value(index)
     external_value = internal_value = decrypt_dialog_ids_in_header(worker.branch_and_route_signer, received)
     call_id, to_tag, from_tag = split_replaces_value(internal_value)
-    for caller, callee in ((from_tag, to_tag), (to_tag, from_tag)):
-        dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
-        record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.find_callee(callee)
-        hiding_state = None if record is None or leg is None else topology_hiding_state_of_leg(record, leg)
-        if hiding_state is not None:
-            external_value = encrypt_dialog_ids_in_header(
-                worker.branch_and_route_signer, hiding_state, callee == to_tag, internal_value
-            )
+    party = worker.dialog_tracker.find_party_by_tags(call_id, to_tag, from_tag)
+    if party is not None and (hiding_state := read_hiding_state(party)) is not None:
+        external_value = encrypt_dialog_ids_in_header(
+            worker.branch_and_route_signer, hiding_state, not party.is_caller, internal_value
+        )
     return None if external_value == received else parse(rewrite_message(request, {index: external_value}))
 
 

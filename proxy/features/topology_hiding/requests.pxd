@@ -7,7 +7,6 @@ from proxy.dialog.topology_hiding cimport (
     read_hiding_state,
     move_user_part_to_parameters,
 )
-from proxy.dialog.record cimport read_leg_field, read_dialog_string
 from proxy.features.topology_hiding.b2bua_tags cimport (
     DecodedB2buaTag,
     header_changes_to_restore_dialog_ids,
@@ -23,7 +22,7 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.uri cimport Uri, parse_uri
 
 cdef bytes DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
-cdef int CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX, REPLACES, ROUTE
+cdef int REPLACES, ROUTE
 
 @cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,
                from_callee=bint, signer=BranchAndRouteSigner, direction=bytes, did=bytes,

@@ -13,16 +13,14 @@ import cython
 
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.layout import CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
-from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     FLAG_KEEP_CONTACT_USER,
     HIDING_STATE_FIELD_COUNT,
     TopologyHidingState,
-    build_fields_for_cseq_renumbering,
     move_user_part_to_parameters,
+    put_callee_cseq_offset,
     read_hiding_state,
 )
 from proxy.errors import BadMessage
@@ -197,21 +195,15 @@ def _hiding_state_from_dialog(
     )
     if dialog is None or dialog.did != dialog_id:
         return None
-    hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     is_caller = party == DIRECTION_TO_CALLER
+    recipient = dialog.sender() if dialog.from_caller == is_caller else dialog.recipient()
+    hiding_state = read_hiding_state(recipient)
     is_cseq_usable = len(request.to_tag) > 0 and request.cseq <= MAX_CSEQ_TO_GATEWAY
     if is_caller and is_cseq_usable and hiding_state is not None and hiding_state.needs_callee_cseq_offset():
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
-        dialog.update_optional_fields(
-            partial(build_fields_for_cseq_renumbering, leg_offset=dialog.callee_leg_offset, first_cseq=request.cseq)
-        )
-        hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
-    payload, leg = dialog.encoded_record, dialog.callee_leg_offset
-    contact = (
-        read_dialog_string(payload, CALLER_CONTACT_INDEX)
-        if is_caller
-        else read_leg_field(payload, leg, LEG_CONTACT_INDEX)
-    )
+        recipient.update(put_callee_cseq_offset, request.cseq)
+        hiding_state = read_hiding_state(recipient)
+    contact = recipient.contact
     return (contact, hiding_state) if contact and hiding_state is not None else None
 
 

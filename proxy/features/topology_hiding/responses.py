@@ -4,21 +4,19 @@ and hides the responder's Contact and Record-Route.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING
 
 import cython
 
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_bridge_state
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
     are_own_record_routes_stored,
     build_topology_hiding_contact,
-    encode_topology_hiding_state,
+    put_hiding_state,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_TAGS,
@@ -155,7 +153,7 @@ def _find_response_dialog(
         match = worker.dialog_tracker.match_dialog(response, hiding_state.dialog_id())
         if match is None:  # the request may come from a bridged leg without hiding
             dialog = worker.dialog_tracker.match_dialog(response)
-            match = dialog if dialog is not None and has_bridge_state(dialog.encoded_record) else None
+            match = dialog if dialog is not None and dialog.has_bridge_state() else None
     return match
 
 
@@ -197,11 +195,11 @@ def _store_hiding_state(
     signer: BranchAndRouteSigner, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
-    if are_own_record_routes_stored(dialog.encoded_record, response.to_tag, hiding_state):
+    if are_own_record_routes_stored(dialog, response.to_tag, hiding_state):
         return
     external_id = external_call_id(signer, hiding_state.call_id_prefix, response.call_id, response.from_tag)
     call_id = b"" if external_id == response.call_id else external_id
-    dialog.update_optional_fields(partial(encode_topology_hiding_state, response.to_tag, hiding_state, call_id))
+    dialog.update_or_retry(put_hiding_state, response.to_tag, hiding_state, call_id)
 
 
 def hide_topology_in_local_response(forwarding_state: ForwardingState, datagram: bytes) -> bytes:

@@ -10,23 +10,21 @@ from __future__ import annotations
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import CallPartyReference, read_bridge_state, read_optional_field
 from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.deadlines import next_dialog_timer_deadline
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_flag
 from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
     SessionTimer,
-    active_session_timers,
     decode_session_timer,
     decode_session_timers,
     encode_session_timers,
+    session_timer_of,
 )
 from proxy.dialog.topology_hiding import TopologyHidingState, is_dialog_in_b2bua_mode
+from proxy.dialog.view import Party
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
@@ -93,18 +91,18 @@ def rewrite_session_timer_headers_in_request(
     """
     if not recipient_hiding_state.has_session_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
-    timers = {} if dialog is None else decode_session_timers(read_optional_field(dialog.encoded_record, b"timers"))
+    timers = {} if dialog is None else decode_session_timers(dialog.get_optional_field(b"timers"))
     timer = timers.get(not to_callee)
     session = b"" if timer is None else timer.session_expires_line(b"uac", b"uas")
     return strip_timer_headers(request), b"Supported: timer\r\n" + session
 
 
-def session_timer_headers_for_reinvite(record: DialogRecord, to_caller: bool) -> bytes:
+def session_timer_headers_for_reinvite(party: Party) -> bytes:
     """Return the session timer headers for a re-INVITE that this server generates.
 
     A re-INVITE without them would turn the session timer off (RFC 4028 §7.2).
     """
-    timer = active_session_timers(record).get(to_caller)
+    timer = session_timer_of(party)
     return b"" if timer is None else b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
 
 
@@ -161,7 +159,7 @@ def negotiate_session_timers_in_2xx(
     """
     session_timer = decode_session_timer(requested_timer) if requested_timer else None
     responder_timer = parse_session_timer(response, b"uac")
-    bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
+    bridge = None if dialog is None else dialog.bridge
     if dialog is not None and bridge is None:
         store_session_timers(worker, dialog, {from_caller: session_timer, not from_caller: responder_timer})
     elif dialog is not None and bridge is not None:
@@ -177,13 +175,15 @@ def negotiate_session_timers_in_2xx(
     return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(session_timer)
 
 
-def on_2xx_to_own_reinvite(worker: WorkerContext, dialog: Dialog, to_caller: bool, response: Message) -> None:
+def on_2xx_to_own_reinvite(worker: WorkerContext, party: Party, response: Message) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
-    timer = active_session_timers(dialog.record()).get(to_caller)
+    timer = session_timer_of(party)
     session_timer = parse_session_timer(response, b"uac")
     if timer is not None:
         new_timer = timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)
-        store_session_timers(worker, dialog, {to_caller: new_timer if timer.refresh_method else session_timer})
+        store_session_timers(
+            worker, party.dialog, {party.is_caller: new_timer if timer.refresh_method else session_timer}
+        )
 
 
 def _store_bridged_leg_session_timer(worker: WorkerContext, dialog: Dialog | None, timer: SessionTimer | None) -> None:
@@ -191,8 +191,8 @@ def _store_bridged_leg_session_timer(worker: WorkerContext, dialog: Dialog | Non
 
     Do nothing unless the call is bridged and in B2BUA mode.
     """
-    bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
-    if dialog is not None and bridge is not None and is_dialog_in_b2bua_mode(dialog.encoded_record):
+    bridge = None if dialog is None else dialog.bridge
+    if dialog is not None and bridge is not None and is_dialog_in_b2bua_mode(dialog):
         store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
 
@@ -203,7 +203,7 @@ def store_session_timers(worker: WorkerContext, dialog: Dialog, timers_by_leg: d
     of None removes that leg's timer.
     """
 
-    def edit(record: DialogRecord) -> bool:
+    def edit(record: Dialog) -> bool:
         timers = decode_session_timers(record.session_timer_state)
         for party, timer in timers_by_leg.items():
             timers.pop(party, None)
@@ -215,22 +215,19 @@ def store_session_timers(worker: WorkerContext, dialog: Dialog, timers_by_leg: d
             record.next_check_at = next_dialog_timer_deadline(record, worker.wall, dialog.store.rules.timer_settings)
         return True
 
-    if any(timers_by_leg.values()) or has_flag(dialog.encoded_record, FLAG_HAS_SESSION_TIMER):
-        dialog.modify_record(edit)
+    if any(timers_by_leg.values()) or dialog.has_flag(FLAG_HAS_SESSION_TIMER):
+        dialog.update_or_retry(edit)
 
 
-def store_sent_sdp(dialog: Dialog, call_party: CallPartyReference, sdp: bytes) -> None:
+def store_sent_sdp(party: Party, sdp: bytes) -> None:
     """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
     See RFC 4028 §7.4. SDP sent to the caller is stored as the callee's SDP, and vice versa.
     """
-    stored_sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
 
-    def edit(record: DialogRecord) -> bool:
-        leg = record.find_callee(call_party.callee_tag)
-        if leg is not None:
-            (leg if call_party.is_caller else record.caller).sdp = stored_sdp
-        return leg is not None
+    def assign(peer: Party) -> bool:
+        peer.sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
+        return True
 
-    if sdp and is_dialog_in_b2bua_mode(dialog.encoded_record):
-        dialog.modify_record(edit)
+    if sdp and is_dialog_in_b2bua_mode(party.dialog):
+        party.other.update(assign)

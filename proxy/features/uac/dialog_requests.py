@@ -16,44 +16,32 @@ from proxy.core.client_request import STATUS_TIMEOUT, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import find_closed_flow
 from proxy.dialog import layout
-from proxy.dialog.bridge import (
-    STEP_CALLING_TARGET,
-    CallPartyReference,
-    has_caller_left_call,
-    is_leg_answered_locally,
-    is_party_still_in_call,
-    read_bridge_state,
-    read_transfer_state,
-)
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import (
-    DialogKeepalivePing,
     confirm_dialog_without_ack,
+    due_keepalive_method,
     is_parked_call_check_due,
-    list_due_keepalive_requests,
     next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
-from proxy.dialog.decoded import DialogRecord, Leg, decode_numbers
+from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import list_profile_keys, read_optional_field_value
-from proxy.dialog.header import read_end_reason, read_flags
 from proxy.dialog.last_seen import is_witness, store_last_seen
 from proxy.dialog.local_requests import (
     HeadersAndBody,
 )
 from proxy.dialog.outage import Outage
-from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replication_wait import RecentlySeenMessages
-from proxy.dialog.session_timers import active_session_timers, restart_session_timer
-from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.store import dialog_record_version
+from proxy.dialog.session_timers import restart_session_timer, session_timer_of
+from proxy.dialog.states import EndReason
 from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
-from proxy.features.uac.fast_pings import send_routine_pings
 from proxy.features.uac.late_answers import LateAnswers
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -94,34 +82,33 @@ class InDialogSender(ByeSender):
         continues on this node even if a cluster peer still seems to be handling it.
         """
         dialog = self.load_owned_dialog(dialog_key)
-        if dialog is None or send_routine_pings(self.worker, dialog, self):
+        if dialog is None:
             return
         if not dialog.is_live:
             self._clean_up_ended_call(dialog)
             return
-        record = dialog.record()
-        if record.owner_node != self.tracker.store.rules.node_id:
-            if record.transfer_state and not is_triggered_by_message and self._is_peer_still_handling_call(dialog):
+        call: DialogView = dialog
+        if dialog.owner_node != self.tracker.store.rules.node_id:
+            if dialog.transfer_state and not is_triggered_by_message and self._is_peer_still_handling_call(dialog):
                 return
-            confirm_dialog_without_ack(record)
-        if record.flags & layout.FLAG_GATEWAY_BYE_PENDING and not record.flags & layout.FLAG_END_REQUESTED:
-            self.send_pending_byes(record)  # for one leg of a forked call
-        reason = reason_to_end_call_now(record, self.worker.wall, self.timer_settings)
-        is_unresponsive = reason in TIMEOUT_END_REASONS and not record.flags & layout.FLAG_END_REQUESTED
+            call = dialog.copy()
+            confirm_dialog_without_ack(call)
+        if dialog.flags & layout.FLAG_GATEWAY_BYE_PENDING and not dialog.flags & layout.FLAG_END_REQUESTED:
+            self.send_pending_byes(dialog)  # for one leg of a forked call
+        reason = reason_to_end_call_now(call, self.worker.wall, self.timer_settings)
+        is_unresponsive = reason in TIMEOUT_END_REASONS and not dialog.flags & layout.FLAG_END_REQUESTED
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
-        if is_unresponsive and self.worker.features[CallTracker].has_pending_bye(dialog):
+        if is_unresponsive and self.worker.features[CallTracker].byes.has_pending_bye(dialog):
             return
-        if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
+        if reason or (dialog.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
-        elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
-            self._refresh_sessions_during_transfer(
-                dialog, list_due_keepalive_requests(record, self.worker.wall, self.timer_settings)
-            )
+        elif dialog.transfer_state or is_parked_call_check_due(call, self.worker.wall):
+            self._refresh_sessions_during_transfer(dialog)
             self.bridged_calls.continue_transfer_or_parking(dialog)
-        elif record.next_check_at <= self.worker.wall:
-            self._send_due_pings(dialog, list_due_keepalive_requests(record, self.worker.wall, self.timer_settings))
-        elif not record.bridge_state and self.tracker.store.is_split_brain():
+        elif dialog.next_check_at <= self.worker.wall:
+            self._send_due_pings(dialog)
+        elif not dialog.bridge_state and self.tracker.store.is_split_brain():
             self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`
 
     def _has_bridged_call_ended(self, dialog: Dialog) -> bool:
@@ -129,10 +116,10 @@ class InDialogSender(ByeSender):
 
         That happens if a node saw the BYE before it learned of the transfer.
         """
-        store, bridge = self.tracker.store, read_bridge_state(dialog.encoded_record)
+        store, bridge = self.tracker.store, dialog.bridge
         if not store.rules.replicated or store.peer_replication_state() != PEERS_IN_SYNC:
             return False
-        if bridge is None or bridge.bridged_call_reference is None or read_transfer_state(dialog.encoded_record):
+        if bridge is None or bridge.bridged_call_reference is None or dialog.transfer:
             return False
         partner = self.tracker.get_dialog(bridge.bridged_dialog_key)
         return partner is None or not partner.is_live
@@ -145,56 +132,54 @@ class InDialogSender(ByeSender):
         call's messages arrive at the peer. The peer stops handling the call once it learns that
         this node has become active.
         """
-        store, payload = self.tracker.store, dialog.encoded_record
-        changed_ms = version_timestamp_ms(dialog_record_version(payload))
-        activated_ms = store.sharing_tag_epoch(payload) >> NODE_ID_BITS_IN_TAG_EPOCH
+        store = self.tracker.store
+        changed_ms = version_timestamp_ms(dialog.version)
+        activated_ms = dialog.sharing_tag_epoch() >> NODE_ID_BITS_IN_TAG_EPOCH
         is_recent = 0 < activated_ms < changed_ms and abs(store.wall_ms - changed_ms) < _PEER_TRANSFER_IDLE_TIMEOUT_MS
         return is_recent and store.peer_replication_state() != PEERS_IN_SYNC
 
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
-        payload = dialog.encoded_record
-        flags = read_flags(payload)
+        flags = dialog.flags
         if flags & layout.BYE_PENDING_FLAGS:
-            self.send_pending_byes(dialog.record())
+            self.send_pending_byes(dialog)
         if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
-        if read_optional_field_value(payload, b"joined"):
-            self.bridged_calls.on_call_ended(dialog, EndReason(read_end_reason(payload)))
+        if dialog.bridge_state:
+            self.bridged_calls.on_call_ended(dialog, EndReason(dialog.end_reason))
 
     # -- pings --------------------------------------------------------------------------------
 
-    def _send_due_pings(self, dialog: Dialog, pings: list[DialogKeepalivePing]) -> None:
-        """Send the in-dialog keepalive requests in `pings`, and schedule the next ones.
+    def _send_due_pings(self, dialog: Dialog, allowed: list[tuple[bool, str]] | None = None) -> None:
+        """Send the keepalive requests that are due, once their CSeq numbers and the next deadline are stored.
 
-        Their CSeq numbers are written to the dialog record first. A ping other than OPTIONS also
-        restarts the session timer.
+        `allowed` limits them to these pairs of `Party.is_caller` and method.
         """
-        allocated: list[tuple[DialogKeepalivePing, bytes, int]] = []
+        pings: list[tuple[Party, str, int]] = []
+        if dialog.update(self._allocate_pings, allowed, pings):
+            for party, method, cseq in pings:
+                self._send_ping(party, method, cseq)
 
-        def allocate(record: DialogRecord) -> bool:
-            allocated.clear()
-            if record.owner_node != self.tracker.store.rules.node_id:
-                confirm_dialog_without_ack(record)
-            for ping in pings:
-                for leg in record.callees:
-                    if leg.state == DialogState.CONFIRMED and (cseq := allocate_cseq(leg, ping.to_caller)):
-                        allocated.append((ping, leg.tag, cseq))
-                if ping.method != "OPTIONS":
-                    restart_session_timer(record, ping.to_caller, self.worker.wall)
-            record.next_check_at = next_dialog_timer_deadline(record, self.worker.wall, self.timer_settings)
-            return True
+    def _allocate_pings(
+        self, dialog: Dialog, allowed: list[tuple[bool, str]] | None, pings: list[tuple[Party, str, int]]
+    ) -> bool:
+        now, intervals = self.worker.wall, self.timer_settings
+        pings.clear()
+        if dialog.owner_node != dialog.store.rules.node_id:
+            confirm_dialog_without_ack(dialog)
+        for callee in dialog.callees:
+            for party in (callee.other, callee):
+                method = due_keepalive_method(party, now, intervals)
+                if not method or (allowed is not None and (party.is_caller, method) not in allowed):
+                    continue
+                if cseq := allocate_cseq(party):
+                    pings.append((party, method, cseq))
+                if method != "OPTIONS":
+                    restart_session_timer(party, now)
+        dialog.next_check_at = next_dialog_timer_deadline(dialog, now, intervals)
+        return allowed is None or bool(pings)
 
-        if not dialog.modify_record(allocate):
-            return
-        record = dialog.record()
-        tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
-        for ping, tag, cseq in allocated:
-            leg = record.find_callee(tag)
-            if leg is not None:
-                self._send_ping(record, leg, ping, cseq, tag_epoch)
-
-    def _refresh_sessions_during_transfer(self, dialog: Dialog, pings: list[DialogKeepalivePing]) -> None:
+    def _refresh_sessions_during_transfer(self, dialog: Dialog) -> None:
         """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
 
         They are needed because the transfer target may ring for minutes. A refresh by UPDATE can go
@@ -202,83 +187,74 @@ class InDialogSender(ByeSender):
         undo them. This method therefore never re-INVITEs the transferee, and leaves that to the
         transfer. It re-INVITEs the transferor only while no other re-INVITE is pending.
         """
-        transfer_state = read_transfer_state(dialog.encoded_record)
-        if transfer_state is None or not pings:
+        state = dialog.transfer
+        if state is None:
             return
-        dialog_pings = [DialogKeepalivePing(not transfer_state.transferor_is_caller, "UPDATE")]
-        transferor_is_caller = bool(transfer_state.transferor_is_caller)
-        record = dialog.record()
-        if record.is_billing_gateway(record.find_callee(transfer_state.callee_tag) or Leg(), not transferor_is_caller):
-            dialog_pings.append(DialogKeepalivePing(not transferor_is_caller, "OPTIONS"))  # the evidence for rule R32
-        timer = active_session_timers(record).get(transferor_is_caller)
+        transferor = dialog.party(state.transferor_endpoint(dialog.key))
+        transferee, timer = transferor.other, session_timer_of(transferor)
+        allowed = [(transferee.is_caller, "UPDATE")]
+        if transferee.is_billing_gateway():
+            allowed.append((transferee.is_caller, "OPTIONS"))  # the evidence for rule R32
         if (
             timer is not None
-            and transfer_state.has_transferor_and_transferee
+            and state.has_transferor_and_transferee
             and timer.refresh_or_bye_due_at <= self.worker.wall
         ):
-            dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "UPDATE"))
+            allowed.append((transferor.is_caller, "UPDATE"))
             if (
-                transfer_state.step == STEP_CALLING_TARGET
+                state.step == STEP_CALLING_TARGET
                 and not self.bridged_calls.get_or_create_transfer(dialog.key).is_hold_reinvite_pending
             ):
-                dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "INVITE"))
-        if due := [ping for ping in pings if ping in dialog_pings]:
-            self._send_due_pings(dialog, due)
+                allowed.append((transferor.is_caller, "INVITE"))
+        self._send_due_pings(dialog, allowed)
 
-    def _send_ping(self, record: DialogRecord, leg: Leg, ping: DialogKeepalivePing, cseq: int, sent_epoch: int) -> None:
-        method, timer = ping.method, active_session_timers(record).get(ping.to_caller)
-        headers = sdp = b""
-        if method != "OPTIONS" and timer is not None:
-            headers = b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
-        # In bridged calls the last SDP is known only for legs with a session timer
-        # (`store_sent_sdp`).
-        if method == "INVITE" and (timer is not None or not record.bridge_state):
-            # a refresh would undo the transfer
-            if record.bridge_state and self.bridged_calls.is_being_transferred(record.key):
-                self._on_refresh_result(record.key, ping.to_caller, noop_status_callback, STATUS_REQUEST_PENDING)
-                return
-            sdp = leg.sdp if ping.to_caller else record.caller.sdp
-        # a re-INVITE without SDP would solicit an unwanted offer
-        if method == "INVITE" and not sdp:
-            method = "UPDATE" if headers else "OPTIONS"
-        content = HeadersAndBody(headers, sdp)
-        self.worker.counters.add(DIALOG_PINGS, 1)
-        party = CallPartyReference(record.key, b"", leg.tag, ping.to_caller)
-        reason = _END_REASON_BY_PING_METHOD[ping.method]
-        report = partial(self.on_ping_status, party, reason, sent_epoch)
-        if timer is not None and headers:
-            report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
-        result = None
-        if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_locally(record, leg)):
-            result = self.bridged_calls.make_session_refresh_callback(party)
-        on_undeliverable = partial(self.on_ping_undeliverable, party, reason, sent_epoch)
-        self.send(
-            DialogRequest(record, leg, ping.to_caller, method, cseq, report, content, None, result, on_undeliverable)
-        )
+    def _send_ping(self, party: Party, method: str, cseq: int) -> None:
+        ping = party.reference, _END_REASON_BY_PING_METHOD[method], party.dialog.sharing_tag_epoch()
+        request = DialogRequest(party, method, cseq, partial(self.on_ping_status, *ping))
+        request.on_undeliverable = partial(self.on_ping_undeliverable, *ping)
+        if method == "OPTIONS" or self._prepare_session_refresh(request):
+            self.worker.counters.add(DIALOG_PINGS, 1)
+            self.send(request)
 
-    def on_ping_status(self, party: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
+    def _prepare_session_refresh(self, request: DialogRequest) -> bool:
+        """Add the session timer and the SDP to a ping by re-INVITE or UPDATE. Return False if it has to wait."""
+        party, dialog = request.recipient, request.recipient.dialog
+        headers, sdp = session_timer_headers_for_reinvite(party), b""
+        # In bridged calls the last SDP is known only for legs with a session timer (`store_sent_sdp`).
+        if request.method == "INVITE" and (headers or not dialog.bridge_state):
+            if dialog.bridge_state and self.bridged_calls.is_being_transferred(dialog.key):  # a refresh would undo that
+                self._on_refresh_result(party.reference, noop_status_callback, STATUS_REQUEST_PENDING)
+                return False
+            sdp = party.other.sdp
+        if request.method == "INVITE" and not sdp:  # it would solicit an unwanted offer
+            request.method = "UPDATE" if headers else "OPTIONS"
+        request.content = HeadersAndBody(headers, sdp)
+        if headers:
+            request.on_status = partial(self._on_refresh_result, party.reference, request.on_status)
+        if request.method != "OPTIONS" and not party.is_local:
+            request.on_response = self.bridged_calls.make_session_refresh_callback(party.reference)
+        return True
+
+    def on_ping_status(self, reference: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the final status of a ping or a session refresh. See `_on_ping_result` for `sent_epoch`."""
-        dialog = self.load_owned_dialog(party.dialog_key)
-        if dialog is None:  # in an ended call, the response still counts as a sign of life
+        party = self.load_owned_party(reference)
+        if party is None:  # in an ended call, the response still counts as a sign of life
             return
-        record, to_caller = dialog.record(), party.is_caller
-        leg = record.find_callee(party.callee_tag) or Leg()
-        end_call = partial(self._on_ping_result, party.dialog_key, to_caller, reason, sent_epoch, status)
-        if not record.is_gateway(leg, to_caller) and self._has_missed_phone(
-            record.caller if to_caller else leg, status
-        ):
-            self.on_ping_undeliverable(party, reason, sent_epoch)
+        if not party.is_gateway() and self._has_missed_phone(party, status):
+            self.on_ping_undeliverable(reference, reason, sent_epoch)
         elif status == STATUS_NO_SUCH_DIALOG:
             # A party that has just hung up responds 481. Its BYE may be late, and should still determine the end.
-            self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, OneShotCallback(end_call), 0)
+            end_call = OneShotCallback(partial(self._on_ping_result, reference, reason, sent_epoch, status))
+            self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, end_call, 0)
         elif status == STATUS_TIMEOUT:
-            end_call()
+            self._on_ping_result(reference, reason, sent_epoch, status)
         elif status:
-            _store_unreachable_since(dialog, to_caller, 0)
-            if is_witness(record, leg, to_caller, Outage(dialog.store.table)):
-                store_last_seen(dialog)
+            if party.dialog.get_optional_field(b"unreachable"):
+                _store_unreachable_since(party.dialog, party.is_caller, 0)
+            if is_witness(party):
+                store_last_seen(party.dialog)
 
-    def _has_missed_phone(self, phone: Leg, status: int) -> bool:
+    def _has_missed_phone(self, phone: Party, status: int) -> bool:
         """Return True if the status of a ping may only mean that the phone has yet to reconnect."""
         if phone.route_set:
             return status in _FLOW_FAILED_STATUSES
@@ -294,26 +270,25 @@ class InDialogSender(ByeSender):
         if now - since + 1 < self.timer_settings.reconnect_grace_s:  # the first ping may have been a second late
             _store_unreachable_since(dialog, party.is_caller, since)
         else:
-            self._on_ping_result(party.dialog_key, party.is_caller, reason, sent_epoch, STATUS_TIMEOUT)
+            self._on_ping_result(party, reason, sent_epoch, STATUS_TIMEOUT)
 
-    def _on_refresh_result(self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int) -> None:
+    def _on_refresh_result(self, reference: CallPartyReference, on_status: Callable[[int], None], status: int) -> None:
         """Handle the final status of a session refresh (RFC 4028), and pass it to `on_status`.
 
         A 491 or 500 means that the refresh collided with another request (glare), so a retry is
         scheduled.
         """
-        dialog = self.load_owned_dialog(key) if status in GLARE_STATUSES else None
 
-        def schedule_retry(record: DialogRecord) -> bool:
-            is_recorded = restart_session_timer(record, to_caller, self.worker.wall, GLARE_RETRY_S)
-            record.next_check_at = next_dialog_timer_deadline(record, self.worker.wall, self.timer_settings)
-            return is_recorded
+        def schedule_retry(party: Party) -> bool:
+            is_recorded = restart_session_timer(party, self.worker.wall, GLARE_RETRY_S)
+            party.dialog.next_check_at = next_dialog_timer_deadline(party.dialog, self.worker.wall, self.timer_settings)
+            return is_recorded and party.dialog.is_live
 
-        if dialog is not None and dialog.is_live:
-            dialog.modify_record(schedule_retry)
+        if status in GLARE_STATUSES and (party := self.load_owned_party(reference)) is not None:
+            party.update_or_retry(schedule_retry)
         on_status(status)
 
-    def _on_ping_result(self, key: bytes, to_caller: bool, reason: EndReason, sent_epoch: int, status: int) -> None:
+    def _on_ping_result(self, party: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
         If the pinged party is a transferor, the call continues without that party.
@@ -323,22 +298,23 @@ class InDialogSender(ByeSender):
         the call. After a failover the result is ignored, because that node may have received the
         response.
         """
+        key, to_caller = party.dialog_key, party.is_caller
         dialog = self.load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
         if (
             dialog is None
             or not dialog.is_live
-            or not is_party_still_in_call(dialog.record(), to_caller)
-            or self.worker.features[CallTracker].has_pending_bye(dialog)
+            or not dialog.party(party).is_in_call
+            or self.worker.features[CallTracker].byes.has_pending_bye(dialog)
         ):
             return
         store = self.tracker.store
-        if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
+        if dialog.sharing_tag_epoch() != sent_epoch:
             return
         if store.peer_replication_state() != PEERS_IN_SYNC and (
             status != STATUS_NO_SUCH_DIALOG or not self._on_481_while_peer_unreachable(dialog, to_caller)
         ):
             return  # the peer may have received the response, or may know why the dialog is gone
-        transfer_state = read_transfer_state(dialog.encoded_record)
+        transfer_state = dialog.transfer
         if (
             transfer_state is not None
             and bool(transfer_state.transferor_is_caller) == to_caller
@@ -360,12 +336,11 @@ class InDialogSender(ByeSender):
         party responds 481 although the call continues. The call is then ended only once both
         parties have responded 481.
         """
-        store, payload = self.tracker.store, dialog.encoded_record
+        store = self.tracker.store
         if store.is_split_brain():
-            for profile in list_profile_keys(payload):
-                store.profiles.remove_dialog(profile, read_dialog_id(payload), store.wall)
+            dialog.release_profiles()
             return False
-        if not self.worker.features[CallTracker].stores_sdp or dialog.record().bridge_state:
+        if not self.worker.features[CallTracker].forks.stores_sdp or dialog.bridge_state:
             return True
         self.recent_481_responses.add((dialog.key, b"%d" % to_caller), self.worker.now)
         return self.recent_481_responses.contains((dialog.key, b"%d" % (not to_caller)), self.worker.now)
@@ -377,34 +352,23 @@ class InDialogSender(ByeSender):
         481 for a live call.
         """
         dialog = self.load_owned_dialog(key)
-        if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
+        callee = None if dialog is None else next((leg for leg in dialog.callees if leg.is_confirmed), None)
+        if callee is None:
             return
-        if has_caller_left_call(dialog.record()) is to_caller:
-            to_caller = not to_caller
-        allocated: list[tuple[bytes, int]] = []
+        party = callee.other if (to_caller and callee.other.is_in_call) or not callee.is_in_call else callee
+        if cseq := party.update(allocate_cseq):
+            report = partial(self._on_probe_result, party.reference, party.dialog.sharing_tag_epoch())
+            self.send(DialogRequest(party, "OPTIONS", cseq, report))
 
-        def allocate(record: DialogRecord) -> bool:
-            confirmed_legs = [leg for leg in record.callees if leg.is_confirmed]
-            allocated[:] = [(leg.tag, allocate_cseq(leg, to_caller)) for leg in confirmed_legs[:1]]
-            return bool(allocated)
-
-        if not dialog.modify_record(allocate):
-            return
-        record, (tag, cseq) = dialog.record(), allocated[0]
-        leg = record.find_callee(tag)
-        if leg is not None and cseq:
-            tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
-            report = partial(self._on_probe_result, key, to_caller, tag_epoch)
-            self.send_in_dialog_request(record, leg, to_caller, "OPTIONS", cseq, report, HeadersAndBody())
-
-    def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
+    def _on_probe_result(self, party: CallPartyReference, sent_epoch: int, status: int) -> None:
+        key = party.dialog_key
         dialog = self.load_owned_dialog(key)
         if status != STATUS_NO_SUCH_DIALOG:
             is_up = 200 <= status < 500 and status != STATUS_TIMEOUT
-            if is_up and dialog is not None and Outage(dialog.store.table).is_unverified(dialog.record()):
+            if is_up and dialog is not None and Outage(dialog.store.table).is_unverified(dialog):
                 store_last_seen(dialog)
-        elif to_caller or (dialog is not None and has_caller_left_call(dialog.record())):
-            self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
+        elif party.is_caller or (dialog is not None and not dialog.caller.is_in_call):
+            self._on_ping_result(party, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
             self.recent_481_responses.add((key, b"0"), self.worker.now)
             self.probe_dialog(key, to_caller=True)

@@ -16,15 +16,15 @@ from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.stateless import restore_cseq_from_via_branch
 from proxy.dialog import layout
-from proxy.dialog.deadlines import BYE_RECHECK_INTERVAL_S
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import caller_account
+from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.dialog import Dialog, make_dialog
+from proxy.dialog.intervals import BYE_RECHECK_INTERVAL_S
 from proxy.dialog.nat import nat_address_for_contact
 from proxy.dialog.pending_byes import mark_bye_pending
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.uac.byes import ByeSender
@@ -53,7 +53,7 @@ class Attempt(NamedTuple):
 
     key: bytes
     dialog_id: bytes
-    encoded_call: bytes  # the call's dialog record; empty if it is unknown
+    call: DialogView | None  # a snapshot of the call's record, if known
     cdr_fields: dict[bytes, bytes]
     source: bytes = b""  # the caller's address, if the record is unknown
 
@@ -85,7 +85,7 @@ class LateAnswers:
             attempt = _attempt_of_branch(fork, fork.forwarding.dialog, branch)
         else:
             source = fork.server_transaction.address.hostport_with_uri_params
-            unknown = Attempt(fork.dialog_key, fork.dialog_id, b"", self._describe_gateway(branch.destination), source)
+            unknown = Attempt(fork.dialog_key, fork.dialog_id, None, self._describe_gateway(branch.destination), source)
             attempt = self._attempts.get(branch.via_branch, unknown)
         call = self._load_call(attempt)
         if call is not None and _can_take_answer(call, response.to_tag, not self._are_peers_in_sync(), True):
@@ -126,17 +126,17 @@ class LateAnswers:
 
     def _find_first_answer(self, response: Message) -> tuple[bytes, bytes]:
         """Return the To tag and the payer of the 2xx that was accepted on the same branch; empty if unknown."""
-        answers, via_branch = self._worker.features[CallTracker].recent_answers, response.branch
+        answers, via_branch = self._worker.features[CallTracker].forks.recent_answers, response.branch
         return next(((tag, payer) for branch, tag, payer in answers if branch == via_branch), (b"", b""))
 
     def _are_peers_in_sync(self) -> bool:
         return self._tracker.store.peer_replication_state() == PEERS_IN_SYNC
 
-    def _load_call(self, attempt: Attempt) -> DialogRecord | None:
+    def _load_call(self, attempt: Attempt) -> Dialog | None:
         for key in (attempt.key, attempt.key + b"\0" + attempt.dialog_id):
             dialog = self._tracker.get_dialog(key)
             if dialog is not None and dialog.did == attempt.dialog_id:
-                return dialog.record()
+                return dialog
         return None
 
     def _reconstruct_attempt(self, response: Message, source: Address) -> Attempt | None:
@@ -158,7 +158,7 @@ class LateAnswers:
             did = uri.param(b"did") or b""
             if b"." in did and uri.param(b"k") == signer.sign_record_route(internal.call_id, internal.from_tag, did):
                 key = dialog_key(internal.call_id, internal.from_tag)
-                return Attempt(key, did, b"", cdr_fields, caller.hostport_with_uri_params)
+                return Attempt(key, did, None, cdr_fields, caller.hostport_with_uri_params)
         return None
 
     def _describe_gateway(self, address: Address) -> dict[bytes, bytes]:
@@ -178,18 +178,20 @@ class LateAnswers:
         """Acknowledge a 2xx. Unless it is a retransmission, also store its record and send the BYE."""
         worker, store, answer_id = self._worker, self._tracker.store, response.branch + response.to_tag
         record = self._build_record(attempt, response, self._build_leg(attempt, response, address, listener))
-        ack = self._sender.build_ack(record, record.callees[0], False, response.cseq, b"")
+        call = make_dialog(store, record.key, encode_dialog_record(record), 0)
+        ack = self._sender.build_ack(call.callees[0], response.cseq, b"")
         if ack is not None:
             ack.send()
         if answer_id in self._hung_up or self._tracker.get_dialog(record.key) is not None:
             return
         _remember(self._hung_up, answer_id, None)
-        mark_bye_pending(record, record.callees[0], False)
-        store.commit_record(record.key, 0, store.encode_with_new_version(bytearray(encode_dialog_record(record)), 0))
+        call.callees[0].update_or_retry(mark_bye_pending)
         worker.counters.add(LATE_ANSWERS, 1)
         payer = record.forwarded_by or record.caller_account or record.source
         worker.log.warning("late answer hung up", gateway=address.hostport, call_id=record.call_id, user=payer)
-        self._sender.send_pending_byes(record, self._may_be_billed_already(attempt, response))
+        byes = call.copy()
+        mark_bye_pending(byes.callees[0])  # the gateway must be hung up even if the table has no room
+        self._sender.send_pending_byes(byes, self._may_be_billed_already(attempt, response))
 
     def _may_be_billed_already(self, attempt: Attempt, response: Message) -> bool:
         """Return True if this worker has not seen a 2xx's attempt, so that it may have got a CDR before a restart.
@@ -197,7 +199,7 @@ class LateAnswers:
         A cluster recognises such a call by its tombstone.
         """
         has_attempt = any(each.dialog_id == attempt.dialog_id for each in self._attempts.values())
-        is_known = attempt.encoded_call or self._find_first_answer(response)[0] or has_attempt
+        is_known = attempt.call or self._find_first_answer(response)[0] or has_attempt
         return not is_known and not self._tracker.store.rules.replicated
 
     def _build_leg(self, attempt: Attempt, response: Message, address: Address, listener: int) -> Leg:
@@ -223,13 +225,14 @@ class LateAnswers:
         from_uri, to_uri = response.from_uri[:MAX_DIALOG_URI_BYTES], response.to_uri[:MAX_DIALOG_URI_BYTES]
         # A branch that moves on to another address changes its Via branch, so any attempt of the call may have to do.
         attempts = (each for each in (attempt, *self._attempts.values()) if each.dialog_id == attempt.dialog_id)
-        encoded = next((each.encoded_call for each in attempts if each.encoded_call), b"")
-        is_remembered = attempt.encoded_call or (encoded and not self._find_first_answer(response)[0])
-        call = decode_dialog_record(attempt.key, encoded) if is_remembered else self._load_call(attempt)
-        if call is None or call.flags & layout.FLAG_CDR_WRITTEN:
+        snapshot = next((each.call for each in attempts if each.call), None)
+        is_remembered = attempt.call or (snapshot and not self._find_first_answer(response)[0])
+        known = snapshot if is_remembered else self._load_call(attempt)
+        if known is None or known.has_flag(layout.FLAG_CDR_WRITTEN):
             call = DialogRecord(attempt.key, from_uri=from_uri, to_uri=to_uri, source=attempt.source)
-            call.caller_account = self._find_first_answer(response)[1]
-            call.sharing_tag = store.rules.default_sharing_tag
+            account, call.sharing_tag = self._find_first_answer(response)[1], store.rules.default_sharing_tag
+        else:
+            call, account = known.record(), known.account
         # Every worker and node derives the same ID, so a retransmission cannot give a second CDR.
         did = store.table.to_opensips_id(store.new_dialog_id(), call.call_id)
         did = cluster_wide_dialog_id(did, mix64(fnv1a(response.branch + response.to_tag, 0)) & 0xFFFF_FFFF)
@@ -248,7 +251,7 @@ class LateAnswers:
             mangled_from_uri=from_uri,
             mangled_to_uri=to_uri,
             callee_call_id=response.call_id,
-            caller_account=caller_account(call),
+            caller_account=account,
             gateways_tried=attempt.cdr_fields.get(b"gateways", call.gateways_tried),
             outgoing_called_number=attempt.cdr_fields.get(b"number", call.outgoing_called_number),
             caller=Leg(response.from_tag),
@@ -260,15 +263,15 @@ class LateAnswers:
 
 
 def _attempt_of_branch(fork: Fork, dialog: Dialog, branch: Branch) -> Attempt:
-    return Attempt(dialog.key, dialog.did, dialog.encoded_record, gateway_cdr_fields(fork.forwarding, branch.target))
+    return Attempt(dialog.key, dialog.did, dialog.copy(), gateway_cdr_fields(fork.forwarding, branch.target))
 
 
-def _can_take_answer(call: DialogRecord, tag: bytes, may_revive: bool, is_first_2xx: bool) -> bool:
+def _can_take_answer(call: Dialog, tag: bytes, may_revive: bool, is_first_2xx: bool) -> bool:
     """Return True if a 2xx with this To tag is the call's answer, or a retransmission of it.
 
     With `may_revive`, an end that was only inferred from a timeout does not count (rule R24).
     """
-    leg, is_live = call.find_callee(tag), call.state != DialogState.DELETED
+    leg, is_live = call.find_party(tag), call.state != DialogState.DELETED
     if leg is not None and leg.answered_at_ms:
         # A caller can feign a whole call with an ACK and a BYE while the gateway is still ringing.
         return is_live or not is_first_2xx or not leg.flags & layout.LEG_FLAG_2XX_MISSED

@@ -61,7 +61,7 @@ class ClusterNetwork(Network):
         node = self.machine.node = self.nodes[0]
         tracker = node._processes[node.workers[0]].worker_context.dialog_tracker
         for key, _ in tracker.store.table.scan(0, 1_000)[0]:
-            tracker.get_dialog(key).modify_record(partial(mark_dialog_for_termination, now=tracker.store.wall))
+            tracker.get_dialog(key).update(partial(mark_dialog_for_termination, now=tracker.store.wall))
         self.scheduler.run_until(self.scheduler.now + 1)  # until the next sweep
 
     def fail_some_writes(self, rng: Random) -> None:

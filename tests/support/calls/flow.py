@@ -119,7 +119,7 @@ class CollectingSweep(DialogSweep):
 
     def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         store = self.dialog_tracker.store
-        if is_dialog_removable(dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s):
+        if is_dialog_removable(dialog, store.wall, store.rules.ended_dialog_retention_s):
             super().clean_up_ended_dialog(dialog)
         else:
             self.due_keys.append(dialog.key)
@@ -441,7 +441,7 @@ class Flow:
             if key.startswith(call_id.encode() + b"\0"):
                 dialog = tracker.get_dialog(key)
                 assert dialog is not None
-                dialog.modify_record(partial(mark_dialog_for_termination, now=tracker.store.wall))
+                dialog.update(partial(mark_dialog_for_termination, now=tracker.store.wall))
         return []
 
     # -- messages from phones -----------------------------------------------------------------

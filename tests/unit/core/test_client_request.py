@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -11,12 +10,13 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import UacRequest
-from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
 from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
+from tests.support.calls.dialog_views import view_of
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
@@ -149,20 +149,22 @@ def test_unsendable_request_reports_503_immediately(tmp_path):
 def test_byes_planned_again_after_crash_keep_their_cseq():
     """An identical BYE is a retransmission; with another CSeq it would be a second BYE."""
     leg = Leg(b"b", state=int(DialogState.CONFIRMED))
-    record = DialogRecord(b"key", state=int(DialogState.CONFIRMED), callees=[leg])
+    record = view_of(DialogRecord(b"key", state=int(DialogState.CONFIRMED), callees=[leg]))
     assert mark_byes_pending(record, EndReason.MI_TERMINATION, 7)
-    planned = replace(leg)
+    planned = record.record()
     assert not mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 9)
-    assert (leg, record.next_check_at) == (planned, 7)
-    assert leg.flags == FLAG_BYE_TO_CALLEE_PENDING | FLAG_BYE_TO_CALLER_PENDING
+    assert (record.record(), record.next_check_at) == (planned, 7)
+    assert record.callees[0].flags == FLAG_BYE_TO_CALLEE_PENDING | FLAG_BYE_TO_CALLER_PENDING
 
 
 @pytest.mark.parametrize("last", [FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING])
 def test_byes_stay_pending_until_last_callee_completes(last):
     legs = [Leg(b"a", flags=FLAG_BYE_TO_CALLEE_PENDING), Leg(b"b", flags=last)]
-    record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs)
+    record = view_of(DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs))
     for tag, bit, flags in ((b"a", FLAG_BYE_TO_CALLEE_PENDING, BYE_PENDING_FLAGS), (b"b", last, 0)):
-        assert mark_bye_as_completed(record, tag, bit, 7, DialogTimerSettings())
+        assert mark_bye_as_completed(
+            record.find_party(tag, bit == FLAG_BYE_TO_CALLER_PENDING), 7, DialogTimerSettings()
+        )
         assert record.flags == flags
 
 

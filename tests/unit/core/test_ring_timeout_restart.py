@@ -61,5 +61,5 @@ def test_extended_deadline_is_stored_for_failover(tmp_path):
     tracker = worker.features[CallTracker].dialog_tracker
     caller_via = parse_via(invite.message.values(VIA)[1])
     dialog = tracker.find_dialog_created_by_invite(invite.message, caller_via.branch)
-    (branch,) = load_pending_invite_state(dialog.encoded_record).branches
+    (branch,) = load_pending_invite_state(dialog).branches
     assert branch.ring_deadline_ms - started_ms == 35_000

@@ -158,7 +158,7 @@ def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, expected):
         record.dialog_id_epoch = epoch
         return True
 
-    assert flow.world.worker.dialog_tracker.get_dialog(key).modify_record(take_over)
+    assert flow.world.worker.dialog_tracker.get_dialog(key).update(take_over)
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
     assert line.startswith(expected)
     (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])

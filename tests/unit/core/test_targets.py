@@ -50,7 +50,7 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
             (record.caller if side == "caller" else record.callees[0]).nat_address = CLOSED
             return True
 
-        assert worker.dialog_tracker.get_dialog(key).modify_record(lose)
+        assert worker.dialog_tracker.get_dialog(key).update(lose)
     tags = [answer[-1].message.from_tag.decode(), answer[-1].message.to_tag.decode()]
     peer_tag, carol_tag = tags if side == "callee" else tags[::-1]
     call = invite.message.call_id.decode()

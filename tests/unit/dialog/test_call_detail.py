@@ -8,8 +8,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.call_detail import build_cdr, format_cdr
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.states import EndReason
+from tests.support.calls.dialog_views import view_of
 
 STARTED_MS = 1_700_000_000_000
 
@@ -124,7 +125,7 @@ def test_cdr_durations_are_not_negative_under_clock_skew():
 def test_line_is_what_a_json_library_writes(text, talked_ms):
     record = call(answered_ms=STARTED_MS + 1, ended_ms=STARTED_MS + 1 + talked_ms, outgoing_called_number=text)
     record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
-    line = format_cdr(record.key, encode_dialog_record(record), (text, text))
+    line = format_cdr(view_of(record), (text, text))
     cdr, decoded = orjson.loads(line), text.decode("utf-8", "backslashreplace")
     assert line == orjson.dumps(cdr) + b"\n"
     assert (cdr["number"], cdr["variables"], cdr["media"]) == (decoded, {decoded: decoded}, {"mos": 4.25})

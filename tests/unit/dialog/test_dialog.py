@@ -11,20 +11,18 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog import layout
 from proxy.dialog import layout as dialog_layout
 from proxy.dialog.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.deadlines import (
-    DialogKeepalivePing,
-    DialogTimerSettings,
     confirm_dialog_without_ack,
+    due_keepalive_method,
     is_parked_call_check_due,
-    list_due_keepalive_requests,
     next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
@@ -48,7 +46,7 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, validate_in_dialog_request
-from proxy.errors import PolicyAborted, TableFull, UnknownDialogProfile
+from proxy.errors import LockTimeout, PolicyAborted, TableFull, UnknownDialogProfile
 from proxy.features.dialog_tracking.early_legs import end_early_dialogs_of_callee
 from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
@@ -59,6 +57,7 @@ from proxy.shm.profile_table import DialogProfileTable
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import WALL_MS, in_dialog_request, invite, response
+from tests.support.calls.dialog_views import add_flags, view_of
 from workers.control.commands.dialog_base import mark_dialog_for_termination
 
 
@@ -167,11 +166,11 @@ def test_new_record_contains_all_initial_call_data(trackers):
     assert (record.caller_account, record.rejection_phrase, dialog.staged_optional_fields) == (b"a@x", b"Gone", None)
     assert trackers.create(2).record().sharing_tag == b"usual"
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
-    dialog.update_optional_fields(lambda payload: {b"phrase": b"Back"})
-    assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, dialog_layout.BYE_PENDING_FLAGS)
+    dialog.update(Dialog.put_optional_field, b"phrase", b"Back")
+    assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, sends_byes=True)
     assert (dialog.record().rejection_phrase, dialog.record().flags) == (
         b"Back",
-        flags | dialog_layout.BYE_PENDING_FLAGS,
+        flags | dialog_layout.BYE_PENDING_FLAGS | dialog_layout.FLAG_END_REQUESTED,
     )
 
 
@@ -243,7 +242,9 @@ def test_new_call_replaces_one_already_set_aside_by_crashed_worker(trackers):
     ],
 )
 def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(trackers, flags, count):
-    assert trackers.create().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
+    dialog = trackers.create()
+    assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    assert dialog.update(add_flags, flags)
     assert trackers.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1") is not None
     assert trackers.table.count == count
 
@@ -263,8 +264,8 @@ CHANGES: list[Callable[[Dialog], object]] = [
     lambda call: call.store_rewritten_uris(b"sip:new", b"", b""),
     lambda call: call.on_failure(486),
     lambda call: call.extend_setup_deadline(),
-    lambda call: call.modify_record(lambda record: True),
-    lambda call: call.update_optional_fields(lambda payload: {b"phrase": b"No"}),
+    lambda call: call.update(lambda record: True),
+    lambda call: call.update(Dialog.put_optional_field, b"phrase", b"No"),
     lambda call: call.set_variable(b"other", b""),
     lambda call: call.join_profile(b"caller", b"alice", 0),
     lambda call: call.leave_profile(b"all", b""),
@@ -444,11 +445,9 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
     assert (other.state, trackers.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
     dialog, store.next_commit_retry_at = trackers.create(3), 0.0
     stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
-    flags = dialog_layout.BYE_PENDING_FLAGS
-    blocked(lambda: dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 487, flags))
+    blocked(lambda: dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 487))
     record = dialog.record()
     assert (record.end_reason_text, record.end_code) == ("MI Termination", 487)
-    assert record.flags == flags
     assert trackers.count("sipherd:lock_timeouts") == 12
 
 
@@ -459,7 +458,7 @@ def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
     assert call.on_failure(486)
     table, hash32 = trackers.table, trackers.table.hash_key(call.key)
     table.lock_stripe(hash32 & table.lock_stripe_mask)
-    is_gone = trackers.one.store.remove_ended_dialog(call.key, call.cas_token, call.encoded_record)
+    is_gone = call.remove()
     table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (is_gone, trackers.count("sipherd:lock_timeouts")) == (False, 1)
 
@@ -490,25 +489,33 @@ def test_bye_waits_30_seconds_for_replicated_record(trackers):
         assert len(store.changes_awaiting_replication) == waiting
 
 
+def rename_first_callee(call: Dialog, tag: bytes) -> bytearray:
+    record = call.record()
+    record.callees[0].tag = tag
+    return bytearray(encode_dialog_record(record))
+
+
 def test_evicted_callee_leg_is_not_recreated(trackers):
     call = trackers.confirmed()
     matched = trackers.other.match_dialog(in_dialog_request(b"INFO", 2))
-    assert call.modify_record(lambda record: not setattr(record.callees[0], "tag", b"c"))
+    assert call.update(rename_first_callee, b"c")
     matched.on_in_dialog_request(in_dialog_request(b"INFO", 2))
     assert trackers.one.get_dialog(call.key).encoded_record == call.encoded_record
 
 
-def test_deferred_changes_stop_at_first_one_deferred_again(trackers):
+@pytest.mark.parametrize(("error", "first_round"), [(LockTimeout, "ab"), (TableFull, "abc")])
+def test_retries_pause_only_after_a_lock_timeout(trackers, error, first_round):
     store, tried = trackers.one.store, []
 
     def change(name: str) -> None:
         tried.append(name)
         if tried == ["a", "b"]:
+            store.count_commit_error(error("simulated"))
             store.queue_commit_retry(partial(change, name))
 
     for name in "abc":
         store.queue_commit_retry(partial(change, name))
-    for now, names in ((0.0, "ab"), (0.25, "abcb")):
+    for now, names in ((0.0, first_round), (0.25, "abcb")):
         store.retry_failed_commits(now)
         assert "".join(tried) == names
 
@@ -522,9 +529,8 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
     ] * 2
     store.retry_failed_commits(0.0)
     assert (len(store.commit_retry_queue), len(store.changes_awaiting_replication)) == (
-        0,
         MAX_QUEUED_COMMIT_RETRIES - COMMIT_RETRY_BATCH_SIZE,
-    )
+    ) * 2
 
 
 def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
@@ -537,7 +543,8 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         call = trackers.create(number)
         assert call.join_profile(b"caller", b"%d" % number, 0)
         if number % 2:  # its worker crashes before the call leaves the profile
-            assert call.modify_record(lambda record: not setattr(record, "state", DialogState.DELETED))
+            ended = encode_dialog_record(replace(call.record(), state=DialogState.DELETED))
+            assert store.commit_record(call.key, call.cas_token, ended)
             assert store.remove_dialog_if_finished(call.key)
     trackers.members.store_peer_dialog_count(b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000)
     store.set_time(WALL_MS + 6_000)
@@ -616,7 +623,7 @@ def test_dialog_is_found_from_either_direction(trackers):
     assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest CSeq of each side"
     assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2, b"a", b"c")) is None
     assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2, b"c", b"a")) is None
-    assert caller.modify_record(lambda record: not setattr(record.callees[0], "tag", b""))
+    assert caller.update(rename_first_callee, b"")
     assert trackers.other.match_dialog(invite()) is None, (
         "a request without a To tag does not match a callee without a tag"
     )
@@ -654,7 +661,8 @@ def test_retransmitted_invite_maps_to_same_dialog(trackers, first, second, is_sa
 def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(trackers, flags, is_same):
     """A new ID is used if the CDR is already being written."""
     dialog = trackers.create()
-    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, flags)
+    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408)
+    assert dialog.update(add_flags, flags)
     trackers.other.store.set_time(WALL_MS + 5_000)
     again = trackers.other.create(invite(), b"s:1")
     assert (again.did == dialog.did, again.state) == (is_same, DialogState.UNCONFIRMED)
@@ -763,10 +771,10 @@ def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, sto
 def test_callee_that_declined_can_ring_again(trackers):
     dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.modify_record(
+    assert dialog.update(
         partial(end_early_dialogs_of_callee, to_tag=b"b", contact_and_destination=(b"", b""), now_ms=WALL_MS)
     )
-    assert not dialog.modify_record(
+    assert not dialog.update(
         partial(end_early_dialogs_of_callee, to_tag=b"b", contact_and_destination=(b"", b""), now_ms=WALL_MS + 1)
     )
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
@@ -1038,7 +1046,8 @@ def test_dialog_revived_by_late_2xx_rejoins_its_profiles(trackers):
 
 def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(trackers):
     dialog = trackers.create()
-    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, dialog_layout.FLAG_CDR_WRITE_STARTED)
+    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408)
+    assert dialog.update(add_flags, dialog_layout.FLAG_CDR_WRITE_STARTED)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
@@ -1058,7 +1067,7 @@ def test_expired_dialog_lifetime_is_counted(trackers):
 @pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
 def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(trackers, plan):
     call = trackers.one.create(invite(), b"s:1", dialog_layout.FLAG_HAS_BRIDGE_STATE)
-    assert call.modify_record(lambda record: not setattr(record, "transfer_state", plan))
+    assert call.update(lambda record: not setattr(record, "transfer_state", plan))
     trackers.other.store.set_time(WALL_MS + 400_000)
     assert DialogSweep(trackers.other).process_due_dialogs() == 1
     assert trackers.one.get_dialog(call.key).is_live == bool(plan)
@@ -1118,7 +1127,7 @@ def test_ended_dialog_is_removed_once_no_work_is_pending(trackers):
     store = trackers.other.store
     live, ended, terminating = trackers.create(1), trackers.create(2), trackers.confirmed(3)
     ended.on_failure(486)
-    terminating.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS)
+    terminating.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, sends_byes=True)
     assert terminating.record().next_check_at == WALL_MS // 1_000 + 3
     assert [store.remove_dialog_if_finished(call.key) for call in (live, ended, terminating)] == [False, True, False]
     assert not store.remove_dialog_if_finished(b"nobody")
@@ -1235,30 +1244,36 @@ TIMER_SETTINGS = DialogTimerSettings(
 def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
     record = DialogRecord(b"call\0tag", state=DialogState.CONFIRMED, answered_ms=T0 * 1000 + 999)
     record.flags, record.timeout_at = flags, T0 + lifetime
-    record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
+    record.next_check_at = next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS)
     return record
+
+
+def due_pings(record: DialogRecord, now: int) -> list[tuple[bool, str]]:
+    (callee,) = view_of(replace(record, callees=[Leg(b"b", state=DialogState.CONFIRMED)])).callees
+    methods = [(party.is_caller, due_keepalive_method(party, now, TIMER_SETTINGS)) for party in (callee.other, callee)]
+    return [each for each in methods if each[1]]
 
 
 def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
-    assert reason_to_end_call_now(record, T0 + 79, TIMER_SETTINGS) == EndReason.NONE
-    assert reason_to_end_call_now(record, T0 + 80, TIMER_SETTINGS) == EndReason.SETUP_TIMEOUT
+    assert reason_to_end_call_now(view_of(record), T0 + 79, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(view_of(record), T0 + 80, TIMER_SETTINGS) == EndReason.SETUP_TIMEOUT
 
 
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
-    assert reason_to_end_call_now(record, T0 + 60, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(view_of(record), T0 + 60, TIMER_SETTINGS) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE)
     record.bridge_state = Bridge(has_caller_left=1).encode()
-    assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == [DialogKeepalivePing(False, "OPTIONS")]
+    assert due_pings(record, T0 + 30) == [(False, "OPTIONS")]
 
 
 def test_missing_session_refresh_ends_call():
@@ -1268,22 +1283,20 @@ def test_missing_session_refresh_ends_call():
     """
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
     record.session_timer_state = encode_session_timers(dict(zip((True, False), sides, strict=True)))
-    record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
-    assert (record.next_check_at, list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS)) == (
+    record.next_check_at = next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS)
+    assert (record.next_check_at, due_pings(record, record.next_check_at)) == (
         T0 + 60,
         [],
     )
-    ends = [reason_to_end_call_now(record, T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
+    ends = [reason_to_end_call_now(view_of(record), T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
-    record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
-    assert (record.next_check_at, reason_to_end_call_now(record, record.next_check_at, TIMER_SETTINGS)) == (
+    record.next_check_at = next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS)
+    assert (record.next_check_at, reason_to_end_call_now(view_of(record), record.next_check_at, TIMER_SETTINGS)) == (
         T0 + 300,
         EndReason.NONE,
     )
-    assert list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS) == [
-        DialogKeepalivePing(True, "UPDATE")
-    ]
+    assert due_pings(record, record.next_check_at) == [(True, "UPDATE")]
 
 
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
@@ -1291,10 +1304,10 @@ def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE)
     record.session_timer_state = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
-    record.next_check_at = next_dialog_timer_deadline(record, T0 + 270, TIMER_SETTINGS)
-    assert list_due_keepalive_requests(record, T0 + 300, TIMER_SETTINGS) == [
-        DialogKeepalivePing(True, method),
-        DialogKeepalivePing(False, "OPTIONS"),
+    record.next_check_at = next_dialog_timer_deadline(view_of(record), T0 + 270, TIMER_SETTINGS)
+    assert due_pings(record, T0 + 300) == [
+        (True, method),
+        (False, "OPTIONS"),
     ]
 
 
@@ -1312,9 +1325,9 @@ def test_options_ping_does_not_replace_session_refresh(method):
 def test_next_due_time_of_parked_call(state, tag, until, more, due):
     record = replace(confirmed_record(), state=state, **more)
     record.parking_state = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs([(b"later", b"x")])
-    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + due
+    assert next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS) == T0 + due
     if "transfer_state" not in more:
-        assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [False, True]
+        assert [is_parked_call_check_due(view_of(record), T0 + now) for now in (due - 1, due)] == [False, True]
 
 
 @pytest.mark.parametrize("state", [s for s in DialogState if s != DialogState.CONFIRMED_NA])
@@ -1322,16 +1335,16 @@ def test_answered_call_ends_when_lifetime_expires(state):
     record = confirmed_record()
     record.state = state
     assert record.next_check_at == T0 + 3_600
-    assert reason_to_end_call_now(record, T0 + 3_599, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(view_of(record), T0 + 3_599, TIMER_SETTINGS) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
-    assert reason_to_end_call_now(record, T0 + 3_600, TIMER_SETTINGS) == end
+    assert reason_to_end_call_now(view_of(record), T0 + 3_600, TIMER_SETTINGS) == end
 
 
 def test_due_time_of_zero_means_never():
     record = replace(confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0)
-    assert reason_to_end_call_now(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
-    assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == []
-    assert next_dialog_timer_deadline(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
+    assert reason_to_end_call_now(view_of(record), T0 + 30, TIMER_SETTINGS) == EndReason.NONE
+    assert due_pings(record, T0 + 30) == []
+    assert next_dialog_timer_deadline(view_of(replace(record, flags=0)), T0, TIMER_SETTINGS) == 0
 
 
 def test_pings_are_due_at_multiples_of_their_interval():
@@ -1342,37 +1355,38 @@ def test_pings_are_due_at_multiples_of_their_interval():
     )
     pinged = []
     for now in range(T0, T0 + 400):
-        for ping in list_due_keepalive_requests(record, now, TIMER_SETTINGS):
+        for ping in due_pings(record, now):
             pinged.append((now - T0, ping))
         if record.next_check_at <= now:
-            record.next_check_at = next_dialog_timer_deadline(record, now, TIMER_SETTINGS)
-    to_callee = {when: ping.method for when, ping in pinged if not ping.to_caller}
+            record.next_check_at = next_dialog_timer_deadline(view_of(record), now, TIMER_SETTINGS)
+    to_callee = {when: method for when, (to_caller, method) in pinged if not to_caller}
     assert to_callee == dict.fromkeys(range(30, 400, 30), "OPTIONS") | {300: "INVITE"}
-    assert [when for when, ping in pinged if ping.to_caller] == list(range(30, 400, 30))
+    assert [when for when, (to_caller, _) in pinged if to_caller] == list(range(30, 400, 30))
 
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
-    assert list_due_keepalive_requests(record, T0 + 101, TIMER_SETTINGS) == [DialogKeepalivePing(True, "OPTIONS")]
-    assert next_dialog_timer_deadline(record, T0 + 101, TIMER_SETTINGS) == T0 + 120
+    assert due_pings(record, T0 + 101) == [(True, "OPTIONS")]
+    assert next_dialog_timer_deadline(view_of(record), T0 + 101, TIMER_SETTINGS) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
 def test_only_confirmed_dialog_is_pinged(state):
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
-    assert list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS)
+    assert due_pings(record, record.next_check_at)
     record.state = state
-    assert list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS) == []
+    assert due_pings(record, record.next_check_at) == []
 
 
 def test_unacknowledged_call_is_due_at_ack_timeout():
     record = confirmed_record()
     record.state = DialogState.CONFIRMED_NA
-    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + 60
+    assert next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS) == T0 + 60
     record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
-    confirm_dialog_without_ack(record)
-    assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
-    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == record.timeout_at
+    call = view_of(record)
+    confirm_dialog_without_ack(call)
+    assert [leg.state for leg in call.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
+    assert next_dialog_timer_deadline(call, T0, TIMER_SETTINGS) == record.timeout_at
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
@@ -1392,16 +1406,16 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
 def test_dialog_due_for_another_reason_is_not_pinged(after):
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
     record.next_check_at = T0 + after if after > 30 else T0
-    assert list_due_keepalive_requests(record, T0 + after, TIMER_SETTINGS) == []
+    assert due_pings(record, T0 + after) == []
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
     record = confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX | dialog_layout.FLAG_END_IF_CANCEL_CROSSES_2XX)
     assert record.next_check_at == T0 + 5
-    assert reason_to_end_call_now(record, T0 + 4, TIMER_SETTINGS) == EndReason.NONE
-    assert reason_to_end_call_now(record, T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
+    assert reason_to_end_call_now(view_of(record), T0 + 4, TIMER_SETTINGS) == EndReason.NONE
+    assert reason_to_end_call_now(view_of(record), T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
     assert (
-        reason_to_end_call_now(confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS)
+        reason_to_end_call_now(view_of(confirmed_record(dialog_layout.FLAG_CANCEL_CROSSED_2XX)), T0 + 5, TIMER_SETTINGS)
         == EndReason.NONE
     )
 
@@ -1412,23 +1426,23 @@ def test_requested_termination_is_due_immediately_in_any_state():
     assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
         record.state = state
-        assert reason_to_end_call_now(record, T0, TIMER_SETTINGS) == EndReason.FAILED
+        assert reason_to_end_call_now(view_of(record), T0, TIMER_SETTINGS) == EndReason.FAILED
 
 
 def test_2xx_does_not_change_reason_of_requested_termination(trackers):
     dialog = trackers.create()
-    assert dialog.modify_record(partial(mark_dialog_for_termination, now=T0))
+    assert dialog.update(partial(mark_dialog_for_termination, now=T0))
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
-    assert reason_to_end_call_now(dialog.record(), T0, TIMER_SETTINGS) == EndReason.MI_TERMINATION
+    assert reason_to_end_call_now(dialog, T0, TIMER_SETTINGS) == EndReason.MI_TERMINATION
 
 
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
-    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + 7
-    assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 7) for now in (6, 7)] == [False, True]
+    assert next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS) == T0 + 7
+    assert [is_dialog_removable(view_of(record), T0 + now, 7) for now in (6, 7)] == [False, True]
     at_once = DialogTimerSettings(ended_dialog_retention_s=0)
     for flag, due, timeout_s in (
         (dialog_layout.BYE_PENDING_FLAGS, 12, 40),
@@ -1436,9 +1450,9 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
         (dialog_layout.FLAG_HAS_BRIDGE_STATE, 0, 5),
     ):
         record.flags = flag
-        assert next_dialog_timer_deadline(record, T0 + 9, at_once) == T0 + due
+        assert next_dialog_timer_deadline(view_of(record), T0 + 9, at_once) == T0 + due
         seconds = (timeout_s - 1, timeout_s)
-        assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 0) for now in seconds] == [False, True]
+        assert [is_dialog_removable(view_of(record), T0 + now, 0) for now in seconds] == [False, True]
 
 
 def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):

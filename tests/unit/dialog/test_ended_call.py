@@ -6,8 +6,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import build_call_history_entry, encode_call_event, extract_user_at_host
+from proxy.dialog.account import extract_user_at_host
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.ended_call import build_call_history_entry, encode_call_event
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
 from proxy.dialog.states import EndReason
 from proxy.shm.event_file import MIN_FILE_BYTES
@@ -19,6 +20,7 @@ from proxy.shm.history import (
     HistoryEvent,
 )
 from proxy.shm.history_codec import add_answered_call_to_history
+from tests.support.calls.dialog_views import view_of
 
 URIS = st.builds(
     b"".join,
@@ -42,7 +44,7 @@ def test_answered_call_is_stored_once_and_found_by_each_key(caller, callee, sour
     record.from_uri, record.to_uri, record.source, record.state = caller, callee, source, 5
     record.gateways_tried = b"south"
     history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
-    body = encode_call_event(record.key, encode_dialog_record(record), 7)
+    body = encode_call_event(view_of(record), 7)
     parties = (extract_user_at_host(caller), extract_user_at_host(callee), source, call_id[:MAX_BYTES_PER_TEXT_FIELD])
     duration_ms = min(max(talked_ms, 0), 0xFFFF_FFFF)
     event = HistoryEvent(EventKind.CALL, record.created_ms, *parties, gateways=b"south", code=200)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog import layout
 from proxy.dialog.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.record import replace_dialog_field
 from proxy.dialog.replica_merge import make_dialog_tombstone
@@ -63,8 +64,8 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     dialog = node.tracker.create(invite(), b"s:1")
     node.dialog().set_optional_field(b"media", b"relay")
     dialog.set_optional_field(b"branches", b"two")
-    assert dialog.edit_encoded_record(lambda payload: copy_with_optional_field(payload, b"number", b"1"))
-    assert not dialog.edit_encoded_record(lambda payload: payload)
+    assert dialog.update(Dialog.put_optional_field, b"number", b"1")
+    assert not dialog.update(Dialog.put_optional_field, b"number", b"1")
     assert dialog.get_optional_field(b"branches") == b"two"
     dialog.queue_optional_field_for_next_write(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")

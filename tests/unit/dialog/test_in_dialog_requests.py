@@ -6,35 +6,32 @@ import random
 
 import pytest
 
-from proxy.dialog import layout
-from proxy.dialog.bridge import (
-    ParkingState,
-    adjust_cseq_offset_after_transfer,
-    build_from_and_to_headers,
-    is_leg_answered_locally,
-    last_received_cseq,
-    last_sent_cseq,
-)
+from proxy.dialog.bridge import ParkingState
 from proxy.dialog.cseq_shift import (
     allocate_cseq,
-    copy_with_cseq_offset,
+    continue_cseq_after_transfer,
     cseq_before_forwarding,
+    last_sent_cseq,
+    set_initial_cseq_shift,
     translate_cseq_for_forwarding,
 )
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
     HeadersAndBody,
+    build_from_and_to_headers,
     build_in_dialog_request,
     in_dialog_destination_of,
 )
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_checks import is_valid_dialog_record
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.header_ids import CONTACT, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message, parse
+from tests.support.calls.dialog_views import view_of
 
 VIA = b"Via: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKours\r\n"
 
@@ -51,11 +48,16 @@ def call(**callee: bytes) -> DialogRecord:
 
 
 def build_request(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -> Message:
-    callee = record.callees[0]
-    routing = in_dialog_destination_of(record.caller if to_caller else callee)
-    return parse(
-        build_in_dialog_request(record, callee, to_caller, method, 17, routing, VIA, HeadersAndBody(**content))
-    )
+    party = party_in(record, to_caller)
+    return parse(build_in_dialog_request(party, method, 17, destination_of(party), VIA, HeadersAndBody(**content)))
+
+
+def party_in(record: DialogRecord, is_caller: bool = False) -> Party:
+    return view_of(record).find_party(record.callees[0].tag, is_caller)
+
+
+def destination_of(party: Party):
+    return in_dialog_destination_of(party.contact, party.route_set, party.nat_address)
 
 
 def test_bye_to_callee_uses_caller_identity():
@@ -107,16 +109,16 @@ def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user,
 def test_loose_routing_keeps_remote_target_as_request_uri():
     routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
     record = call(route_set=b", ".join(routes))
-    assert in_dialog_destination_of(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
+    assert destination_of(party_in(record)).next_hop == b"sip:p1.example.net;lr"
     bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:bob@192.0.2.2"
     assert bye.values(ROUTE) == routes
 
 
 def test_strict_router_becomes_request_uri():
-    record = call(route_set=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
-    routing = in_dialog_destination_of(record.callees[0])
-    assert (routing.next_hop, routing.socket) == (b"sip:p1.example.net", b"s:2")
+    record = call(route_set=b"<sip:p1.example.net>,<sip:p2.example.net;lr>")
+    routing = destination_of(party_in(record))
+    assert routing.next_hop == b"sip:p1.example.net"
     bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:p1.example.net"
     assert bye.values(ROUTE) == [b"<sip:p2.example.net;lr>", b"<sip:bob@192.0.2.2>"]
@@ -124,7 +126,7 @@ def test_strict_router_becomes_request_uri():
 
 def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
-        in_dialog_destination_of(call(contact=b"").callees[0])
+        destination_of(party_in(call(contact=b"")))
     assert not build_request(call(contact=b""), True, "OPTIONS").has(CONTACT), "the request has no Contact either"
 
 
@@ -132,7 +134,7 @@ def test_external_music_server_of_parked_call_is_an_ordinary_callee():
     record = call()
     for tag, is_ours in ((b"b-tag", True), (b"", False)):
         record.parking_state = ParkingState(tag, b"71@x").encode()
-        assert is_leg_answered_locally(record, record.callees[0]) == is_ours
+        assert party_in(record).is_local == is_ours
 
 
 def test_rfc2543_party_has_no_tag():
@@ -151,44 +153,32 @@ def test_only_complete_header_lines_are_accepted():
 
 
 KEY = dialog_key(b"call", b"caller")
-LEG_AT = layout.RECORD_HEADER_BYTES
 
 
 class Direction:
     """One direction of a dialog, with the CSeq counters of its sender and receiver."""
 
     def __init__(self, to_caller: bool, first: int) -> None:
-        self.to_caller = to_caller
-        self.leg = Leg(tag=b"callee", state=4)
+        self.party = party_in(call(), to_caller)
         self.sent = first
         self.seen = 0
         if not to_caller:
             self.send()
 
-    @property
-    def payload(self) -> bytes:
-        return encode_dialog_record(DialogRecord(key=KEY, callees=[self.leg]))
-
-    def note(self, number: int) -> None:
-        if self.to_caller:
-            self.leg.cseq = number
-        else:
-            self.leg.caller_cseq = number
-
     def forward(self, number: int) -> int:
         """Return the CSeq after forwarding, and check that responses map back to the original."""
-        out = translate_cseq_for_forwarding(self.payload, LEG_AT, self.to_caller, number)
-        assert cseq_before_forwarding(self.payload, LEG_AT, self.to_caller, out) == number
+        out = translate_cseq_for_forwarding(self.party, number)
+        assert cseq_before_forwarding(self.party, out) == number
         return out
 
     def send(self, ahead: int = 1) -> int:
         self.sent += ahead
-        self.note(self.sent)
+        self.party.other.cseq = self.sent
         self.receive(out := self.forward(self.sent))
         return out
 
     def generate(self) -> int:
-        number = allocate_cseq(self.leg, self.to_caller)
+        number = allocate_cseq(self.party)
         self.receive(number)
         return number
 
@@ -239,9 +229,9 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 
 @pytest.mark.parametrize("to_caller", [True, False])
 def test_cseq_generation_stops_at_maximum(to_caller):
-    leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
-    assert [allocate_cseq(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
-    assert is_valid_dialog_record(encode_dialog_record(DialogRecord(KEY, callees=[leg]))), "peers accept the record"
+    party = party_in(DialogRecord(KEY, callees=[Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)]), to_caller)
+    assert [allocate_cseq(party) for _ in range(2)] == [0x7FFFFFFF, 0]
+    assert is_valid_dialog_record(party.dialog.encoded_record), "peers accept the record"
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
@@ -249,47 +239,46 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
     """The request is resent after a challenge, when its sender has already used higher numbers."""
     direction = Direction(to_caller, 6)
     direction.send(3)
-    sent = allocate_cseq(direction.leg, to_caller, 7)
+    sent = allocate_cseq(direction.party, 7)
     assert (sent, direction.forward(7)) == (direction.seen + 1, sent)
 
 
 def test_cseq_offset_continues_from_renumbered_invite():
-    record = call()
-    payload = bytes(copy_with_cseq_offset(b"b-tag", 5, 9, encode_dialog_record(record)))
-    assert copy_with_cseq_offset(b"b-tag", 6, 20, payload) is None, "the offset is already stored"
-    assert copy_with_cseq_offset(b"nobody", 5, 9, payload) is None
-    assert last_sent_cseq(decode_dialog_record(record.key, payload).callees[0], False) == 9
+    callee = party_in(call())
+    assert set_initial_cseq_shift(callee, 5, 9)
+    assert not set_initial_cseq_shift(callee, 6, 20), "the offset is already stored"
+    assert last_sent_cseq(callee) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):
-        assert translate_cseq_for_forwarding(payload, LEG_AT, False, number) == sent
-        assert cseq_before_forwarding(payload, LEG_AT, False, sent) == number
+        assert translate_cseq_for_forwarding(callee, number) == sent
+        assert cseq_before_forwarding(callee, sent) == number
 
 
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
     leg = Leg(caller_cseq=2, cseq=3, previous_cseq_offset_to_callee=5, previous_cseq_offset_to_caller=5)
-    assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
-    assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
-    adjust_cseq_offset_after_transfer(leg, to_caller, last, since)
-    payload = encode_dialog_record(DialogRecord(KEY, callees=[leg]))
-    assert [translate_cseq_for_forwarding(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
-    assert last_sent_cseq(leg, to_caller) == 9
-    assert allocate_cseq(leg, to_caller) == 10
-    assert last_sent_cseq(leg, to_caller) == 10
+    party = party_in(DialogRecord(KEY, callees=[leg]), to_caller)
+    assert last_sent_cseq(party) == party.other.cseq == (3 if to_caller else 2)
+    continue_cseq_after_transfer(party, last, since)
+    assert [translate_cseq_for_forwarding(party, since + n) for n in (0, 1)] == [since, 10]
+    assert last_sent_cseq(party) == 9
+    assert allocate_cseq(party) == 10
+    assert last_sent_cseq(party) == 10
 
 
 def test_cseq_offset_is_stored_in_record():
     direction = Direction(False, 5)
     direction.generate()
-    assert decode_dialog_record(KEY, direction.payload).callees[0] == direction.leg
+    (leg,) = direction.party.dialog.record().callees
+    assert (leg.proxy_cseq_to_callee, leg.caller_cseq_at_last_proxy_request) == (7, 6)
 
 
 def test_each_party_sees_from_and_to_of_its_own_invite():
     record = call()
     record.mangled_from_uri, record.mangled_to_uri = b"sip:x@y", b"sip:z@y"
-    callee = record.callees[0]
-    assert build_from_and_to_headers(record, callee, False) == (b"<sip:x@y>;tag=a-tag", b"<sip:z@y>;tag=b-tag")
-    assert build_from_and_to_headers(record, callee, True) == (
+    callee = party_in(record)
+    assert build_from_and_to_headers(callee) == (b"<sip:x@y>;tag=a-tag", b"<sip:z@y>;tag=b-tag")
+    assert build_from_and_to_headers(callee.other) == (
         b"<sip:bob@example.com>;tag=b-tag",
         b"<sip:alice@example.com>;tag=a-tag",
     )

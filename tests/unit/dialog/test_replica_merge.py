@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog import layout
 from proxy.dialog.bridge import Bridge
-from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_key
 from proxy.dialog.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
@@ -616,16 +616,15 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
     elif state == "ended":
         dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
         assert not untagged.two.store.remove_dialog_if_finished(dialog.key)
-    assert state != "wanted" or dialog.modify_record(partial(mark_dialog_for_termination, now=wall))
+    assert state != "wanted" or dialog.update(partial(mark_dialog_for_termination, now=wall))
     assert [is_dialog_abandoned(dialog.encoded_record, wall + due_s + late) for late in (599, 600)] == [False, True]
 
 
 def test_active_node_detects_intermediate_failover(tagged):
-    payload = tagged.call().encoded_record
-    store = tagged.one.store
+    call = tagged.call()
     tagged.pages[0].set_sharing_tag_state(b"vip", 5, is_active=True)
-    since = store.sharing_tag_epoch(payload)
+    since = call.sharing_tag_epoch()
     tagged.pages[0].set_sharing_tag_state(b"vip", 6, is_active=False)
     tagged.pages[0].set_sharing_tag_state(b"vip", 7, is_active=True)
-    assert store.is_owned_by_this_node(payload)
-    assert store.sharing_tag_epoch(payload) != since
+    assert call.is_owned()
+    assert call.sharing_tag_epoch() != since

@@ -338,13 +338,13 @@ def test_merge_keeps_the_cseq_numbers_that_either_node_has_used(pair):
     for node, pings in ((pair.one, 2), (pair.two, 1)):
         pair.wait(1)
         for _ in range(pings):
-            node.dialog().modify_record(lambda record: allocate_cseq(record.callees[0], False) > 0)
+            node.dialog().update(lambda record: allocate_cseq(record.callees[0]) > 0)
     pair.one.in_dialog(pair.did).on_in_dialog_request(in_dialog_request(b"INFO", 7))
     pair.wait(1)
     assert pair.two.dialog().set_variable(b"later", b"change")
     pair.heal(1, 2)
     assert pair.one.body() == pair.two.body()
-    assert allocate_cseq(pair.one.dialog().record().callees[0], False) == 7 + 2 + 1
+    assert allocate_cseq(pair.one.dialog().copy().callees[0]) == 7 + 2 + 1
 
 
 @pytest.mark.parametrize(("step_ms", "ends"), list(product((-3_600_000, -5_000, 30_000), (0, 1))))

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
-from proxy.dialog.layout import OPTIONAL_FIELDS_INDEX, RECORD_HEADER_BYTES
-from proxy.dialog.record import replace_dialog_field
+from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
-    build_fields_for_cseq_renumbering,
     build_topology_hiding_contact,
-    encode_topology_hiding_state,
     is_dialog_in_b2bua_mode,
     move_user_part_to_parameters,
+    put_callee_cseq_offset,
+    put_hiding_state,
     read_hiding_state,
     topology_hiding_state_after_transfer,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
+from tests.support.calls.dialog_views import view_of
 
 OUR_ROUTE = b"<sip:192.0.2.100:5060;lr;did=1.2.3>"
 CONTACT = b"sip:bob@10.0.0.7:5062"
@@ -89,27 +88,20 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
     record = DialogRecord(b"x\0a", callees=[Leg(b"b", proxy_cseq_to_caller=generated)])
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OUR_ROUTE)])
-    payload = replace_dialog_field(
-        encode_dialog_record(record),
-        OPTIONAL_FIELDS_INDEX,
-        encode_pairs(
-            list(build_fields_for_cseq_renumbering(encode_dialog_record(record), RECORD_HEADER_BYTES, 70).items())
-        ),
-    )
-    hiding = read_hiding_state(payload, RECORD_HEADER_BYTES)
+    caller = view_of(record).find_party(b"b", True)
+    assert put_callee_cseq_offset(caller, 70)
+    hiding = read_hiding_state(caller)
     assert (hiding.cseq_offset(to_callee=False), hiding.needs_callee_cseq_offset()) == (used, False)
 
 
 def test_latest_response_of_callee_determines_its_route():
-    record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
+    call = view_of(DialogRecord(b"x\0a", callees=[Leg(b"b")]))
     for our_route in (b"<sip:early;lr>", OUR_ROUTE):
         hiding = TopologyHidingState(b"t", b"pbx", our_route)
-        record.topology_hiding = encode_topology_hiding_state(b"b", hiding, b"", encode_dialog_record(record))[
-            b"hidden"
-        ]
-    assert read_hiding_state(encode_dialog_record(record), RECORD_HEADER_BYTES).to_fields() == hiding.to_fields()
-    assert encode_topology_hiding_state(b"b", hiding, b"", encode_dialog_record(record)) == {}
-    assert not is_dialog_in_b2bua_mode(encode_dialog_record(record)), "letters in a prefix are not parsed as flags"
+        assert put_hiding_state(call, b"b", hiding, b"")
+    assert read_hiding_state(call.callees[0]).to_fields() == hiding.to_fields()
+    assert not put_hiding_state(call, b"b", hiding, b"")
+    assert not is_dialog_in_b2bua_mode(call), "letters in a prefix are not parsed as flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
@@ -124,12 +116,10 @@ def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
 def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
+    call = view_of(record)
     for number in range(100):
-        fields = encode_topology_hiding_state(
-            b"%d" % number, TopologyHidingState(b"tb", server_routes=OUR_ROUTE), b"", encode_dialog_record(record)
-        )
-        record.topology_hiding = fields[b"hidden"]
-    stored = dict(decode_pairs(record.topology_hiding))
+        put_hiding_state(call, b"%d" % number, TopologyHidingState(b"tb", server_routes=OUR_ROUTE), b"")
+    stored = dict(decode_pairs(call.record().topology_hiding))
     assert {b"", b"0", b"0\0", b"99"} <= set(stored)
     assert len(stored) < 40
 

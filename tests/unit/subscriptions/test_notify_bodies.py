@@ -25,6 +25,7 @@ from proxy.subscriptions.subscriptions import (
     subscription_id,
 )
 from proxy.subscriptions.user_calls import UserRoleInCall
+from tests.support.calls.dialog_views import view_of
 
 INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 
@@ -32,8 +33,8 @@ INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 @pytest.mark.parametrize("calls", [True, False])
 @given(name=st.binary(max_size=30))
 def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
-    call = DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", caller=Leg(b"from"))
-    part = UserRoleInCall(call, None if calls else Leg(b"to"))
+    call = view_of(DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", callees=[Leg(b"to")]))
+    part = UserRoleInCall(call, None if calls else call.callees[0])
     for shows_callers in (True, False):
         text = dialog_info_document(b"sip:" + name, 7, build_dialog_info_element(part, b"sip:" + name, shows_callers))
         (dialog,) = ElementTree.fromstring(text)
@@ -83,11 +84,12 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         b"",
         "<xmlé/>".encode(),
     )
-    routing = in_dialog_destination_of(notice.build_watcher_leg())
+    routing = in_dialog_destination_of(notice.watcher.contact, notice.watcher.path, notice.watcher.received)
     assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)
-    assert (routing.next_hop, routing.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
+    assert (routing.next_hop, notice.watcher.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path, watcher.received = b"", b"203.0.113.9:4000"
     nearer = Notification(b"102@x", watcher, 7, left, b"")
-    assert in_dialog_destination_of(nearer.build_watcher_leg()).next_hop == b"sip:203.0.113.9:4000", (
-        "the watcher is behind NAT"
-    )
+    assert (
+        in_dialog_destination_of(nearer.watcher.contact, nearer.watcher.path, nearer.watcher.received).next_hop
+        == b"sip:203.0.113.9:4000"
+    ), "the watcher is behind NAT"

@@ -16,6 +16,7 @@ from proxy.subscriptions.user_calls import (
     is_leg_to_users_device,
     possible_device_ids_of_party,
 )
+from tests.support.calls.dialog_views import view_of
 
 INSIDE = b"sip:101@192.168.1.10:5060"
 EDGE = b"<sip:edge.example.net;lr>"
@@ -67,8 +68,12 @@ def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered,
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     targets = dict(enumerate(lookup(table, b"101@example.com", "", 0)))
     for host in (b"192.0.2.7", b"192.0.2.9"):
-        assert is_leg_to_users_device(Leg(b"b", destination=host + called_port), targets)
-    assert not is_leg_to_users_device(Leg(b"b", destination=b"192.0.2.8" + called_port), targets)
+        assert is_leg_to_users_device(
+            view_of(DialogRecord(b"", callees=[Leg(b"b", destination=host + called_port)])).callees[0], targets
+        )
+    assert not is_leg_to_users_device(
+        view_of(DialogRecord(b"", callees=[Leg(b"b", destination=b"192.0.2.8" + called_port)])).callees[0], targets
+    )
 
 
 @pytest.mark.parametrize(("silent", "state"), [(False, "open"), (True, "closed")])

@@ -7,18 +7,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from proxy.dialog import layout
-from proxy.dialog.bridge import (
-    STEP_TRANSFEREE_NOT_YET_CALLED,
-    CallPartyReference,
-    TransferState,
-    mark_party_as_having_left,
-    read_bridge_state,
-    read_transfer_state,
-    store_transfer_state,
-)
+from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, CallPartyReference, TransferState
+from proxy.dialog.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.topology_hiding import is_dialog_in_b2bua_mode
 from proxy.dialog.tracker import DialogTracker
@@ -130,8 +122,7 @@ class B2bCommands(DialogCommandBase):
         """
         sessions: dict[bytes, dict[str, Any]] = {}
         for dialog in self._iter_dialogs():
-            payload = dialog.encoded_record
-            if not (is_dialog_in_b2bua_mode(payload) or read_bridge_state(payload) or read_transfer_state(payload)):
+            if not (is_dialog_in_b2bua_mode(dialog) or dialog.bridge_state or dialog.transfer_state):
                 continue
             with suppress(CorruptRecord):
                 session_parties = self._connected_parties(dialog)
@@ -155,11 +146,8 @@ class B2bCommands(DialogCommandBase):
         if len(tags) != 2:
             session = self._find_dialog(name)
         else:
-            dialogs = (self._require_dialog_tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags)
-            pairs = zip(dialogs, reversed(tags), strict=True)
-            session = next(
-                (dialog for dialog, tag in pairs if dialog and find_leg_offset(dialog.encoded_record, tag) >= 0), None
-            )
+            party = self._require_dialog_tracker().find_party_by_tags(call_id, tags[1], tags[0])
+            session = None if party is None else party.dialog
         if session is None or not session.is_live:
             raise CommandError(NOT_FOUND, SESSION_NOT_FOUND_MESSAGE)
         return session
@@ -170,7 +158,7 @@ class B2bCommands(DialogCommandBase):
         Normally these are the dialog's caller and callee. If the dialog is bridged to a second
         dialog, there is one party from each, and the party from the older dialog comes first.
         """
-        record, bridge = dialog.record(), read_bridge_state(dialog.encoded_record)
+        record, bridge = dialog.record(), dialog.bridge
         if bridge is None:
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
             if tag is None:
@@ -211,14 +199,14 @@ class B2bCommands(DialogCommandBase):
             int(self._process_context.config.dialog.renegotiate),
         )
 
-        def store_transfer(record: DialogRecord) -> bool:
+        def store_transfer(record: Dialog) -> bool:
             if record.transfer_state or record.flags & layout.FLAG_END_REQUESTED:
                 return False
             store_transfer_state(record, transfer)
             record.next_check_at = now
             return True
 
-        if dialog is None or not dialog.is_live or not dialog.modify_record(store_transfer):
+        if dialog is None or not dialog.is_live or not dialog.update(store_transfer):
             raise CommandError(_CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress")
         send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
@@ -279,13 +267,13 @@ def create_click_to_dial_dialog(
     )
     initial_state.needs_transferee_offer = int(renegotiate)
 
-    def store_transfer(record: DialogRecord) -> bool:
+    def store_transfer(record: Dialog) -> bool:
         mark_party_as_having_left(record, end)
         store_transfer_state(record, initial_state)
         record.next_check_at = tracker.store.wall
         return True
 
-    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.modify_record(store_transfer):
+    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.update(store_transfer):
         return dialog
     dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.FAILED, 0)
     return None

@@ -9,11 +9,10 @@ from typing import Any, Final
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import build_call_history_entry, caller_account
+from proxy.dialog.ended_call import build_call_history_entry
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
-from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, UnknownDialogProfile
 from proxy.registrar.binding import decode_bindings
 from proxy.shm.event_ring import normalize_search_term
@@ -132,10 +131,10 @@ class DialogCommands(DialogCommandBase):
         search_bytes, dialogs = about.strip().encode(), []
         for dialog in self._iter_dialogs():
             # a cheap prefilter that rules out most dialogs
-            if normalize_search_term(search_bytes) in dialog.key + dialog.encoded_record:
+            if dialog.mentions(normalize_search_term(search_bytes)):
                 record = dialog.record()
                 if build_call_history_entry(record).matches_search(search_bytes):
-                    dialogs.append(_format_dialog(record) | {"account": bytes_to_json_safe_str(caller_account(record))})
+                    dialogs.append(_format_dialog(record) | {"account": bytes_to_json_safe_str(dialog.account)})
         return {"Dialogs": dialogs}
 
     @command
@@ -300,4 +299,4 @@ class DialogCommands(DialogCommandBase):
             values = [item for item, _ in profiles.dialog_counts_by_value(name, int(time.time()))]
             members = [did for item in values for did in profiles.local_dialog_ids(name, item)]
         dids = set(members)
-        return [dialog for dialog in self._iter_dialogs() if read_dialog_id(dialog.encoded_record) in dids]
+        return [dialog for dialog in self._iter_dialogs() if dialog.binary_id in dids]

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from proxy.dialog import layout
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState, EndReason
@@ -28,8 +26,6 @@ from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.system.clocks import wall_ms
 
-# enough retries that a command does not lose the race against a busy dialog
-MAX_WRITE_ATTEMPTS: Final = 64
 _EARLY_STATES: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
 _DIALOG_NOT_FOUND: Final = "Requested Dialog not found"
 DIALOGS_DISABLED_MESSAGE: Final = "Dialog tracking is disabled: [dialog] enabled is false"
@@ -69,7 +65,7 @@ class DialogCommandBase(CommandGroup):
         delete_delay` has not passed yet.
         """
         store = self._require_dialog_tracker().store
-        return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s)
+        return not is_dialog_removable(dialog, store.wall, store.rules.ended_dialog_retention_s)
 
     def _find_dialog(self, dialog_id: str) -> Dialog | None:
         """Return the live dialog that has this dialog ID (`did`), database ID or Call-ID, or None.
@@ -100,38 +96,21 @@ class DialogCommandBase(CommandGroup):
         `headers` are extra header lines for the BYE requests. A lost notification is repeated by
         `timekeeper`, the process that watches call timeouts.
         """
-        owner = dialog.record().owner_node
-        if dialog.state in _EARLY_STATES and owner not in {0, self._process_context.config.node.id}:
-            self._terminate_via_owner(dialog)
-            return
+        # Only the node with the INVITE transaction can cancel a ringing call. Replication carries the mark there.
+        is_own = dialog.owner_node in (0, self._process_context.config.node.id)
+        dialog.keeps_owner = dialog.state in _EARLY_STATES and not is_own
         if headers and not dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
-        dialog.modify_record(partial(mark_dialog_for_termination, now=self._require_dialog_tracker().store.wall))
-        send_to_worker_owning_call(
-            self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
-        )
-
-    def _terminate_via_owner(self, dialog: Dialog) -> None:
-        """Request the cancellation of a ringing call that another cluster node handles.
-
-        The dialog record is only marked for termination, and replication carries the mark to that
-        node. That node remains the dialog's owner, because only the node with the INVITE
-        transaction can cancel the call.
-        """
-        store = self._require_dialog_tracker().store
-        for _ in range(MAX_WRITE_ATTEMPTS):
-            payload, cas_token = store.read_record(dialog.key)
-            if payload is None:
-                return
-            record = decode_dialog_record(dialog.key, payload)
-            if not mark_dialog_for_termination(record, store.wall):
-                return
-            record.version = store.version_clock.next_version(store.wall_ms, record.version)
-            if store.commit_record(dialog.key, cas_token, encode_dialog_record(record)):
-                return
+        dialog.update(mark_dialog_for_termination, self._require_dialog_tracker().store.wall)
+        if dialog.commit_failed:
+            raise CommandError(503, "The dialog table is full or locked: try again")
+        if not dialog.keeps_owner:
+            send_to_worker_owning_call(
+                self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
+            )
 
 
-def mark_dialog_for_termination(record: DialogRecord, now: int) -> bool:
+def mark_dialog_for_termination(record: Dialog, now: int) -> bool:
     """Mark a dialog record for termination by an operator.
 
     Return False if the dialog has already ended or is already marked.

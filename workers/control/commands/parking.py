@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.dialog.bridge import ParkingState, read_parking_state
+from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord
 from workers.control.commands.command import bytes_to_json_safe_str, command
 from workers.control.commands.dialog_base import DialogCommandBase
@@ -18,7 +18,7 @@ class ParkingCommands(DialogCommandBase):
         """List parked calls with their slot, start time and recall time."""
         calls = []
         for dialog in self._iter_dialogs():
-            parking_state = read_parking_state(dialog.encoded_record)
+            parking_state = dialog.parking
             if parking_state is not None and parking_state.slot:
                 calls.append(_format_parked_call(dialog.record(), parking_state))
         return sorted(calls, key=lambda item: str(item["place"]))

@@ -4,8 +4,9 @@ import itertools
 
 import pytest
 
-from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
+from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.states import DialogState
+from proxy.shm.named_values import encode_pairs
 from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomAttendedTransfer, RandomTransfer
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.policies import parking_slots
@@ -59,13 +60,13 @@ def crash_while_bridging(harness, completed_writes: int) -> bool:
     """Accept the transferee's re-INVITE; return False if that takes too few writes to crash."""
     writes = itertools.count()
 
-    def encode_or_crash(record):
+    def encode_or_crash(pairs):
         if next(writes) == completed_writes:
             raise Killed
-        return encode_dialog_record(record)
+        return encode_pairs(pairs)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("proxy.dialog.dialog.encode_dialog_record", encode_or_crash)
+        patch.setattr("proxy.dialog.bridge.encode_pairs", encode_or_crash)
         try:
             harness.respond("carrier")
         except Killed:

@@ -15,6 +15,7 @@ from tests.support.b2bua.blind_transfer import CARRIER_SDP, BlindTransfer, build
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.parked_call import DESK_SDP, POLICY, ParkRetrieval
 from tests.support.b2bua.transferor_phone import SDP
+from tests.support.calls.dialog_views import view_of
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import park_with_music, parking_slots, with_registrar
 from tests.support.calls.world import World
@@ -311,7 +312,7 @@ BOB = b"sip:bob@example.com"
 )
 def test_recall_target_of_parked_call(record, recall_target):
     """After an attended park, the recall goes to the party that first called the slot."""
-    assert uri_of_user_who_parked(record) == recall_target
+    assert uri_of_user_who_parked(view_of(record)) == recall_target
 
 
 def test_parked_caller_gets_address_of_listener_it_called(tmp_path):

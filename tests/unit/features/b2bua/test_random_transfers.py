@@ -10,7 +10,6 @@ import random
 
 import pytest
 
-from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomAttendedTransfer, RandomTransfer
@@ -86,7 +85,7 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason
     """The call to the transfer target ends while the worker crashes."""
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     bridged_calls = harness.world.bridged_calls
-    transfer_state = read_transfer_state(bridged_calls.load_dialog(transferred_call_key(harness)).encoded_record)
+    transfer_state = bridged_calls.load_dialog(transferred_call_key(harness)).transfer
     assert bridged_calls.load_dialog(transfer_state.target_call_key).end(DialogEvent.ENDED_BY_SERVER, reason, code)
     harness.world.start_worker()
     harness.sweep_three_times()

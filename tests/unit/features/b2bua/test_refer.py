@@ -9,6 +9,7 @@ from proxy.features.b2bua.reinvite import update_remote_target
 from proxy.registrar.domains import Domains
 from proxy.sip.message import Message, parse
 from tests.support.calls.bench import request
+from tests.support.calls.dialog_views import view_of
 
 CALL = "?replaces=y%3Bto-tag%3D1%3Bfrom-tag%3D2"
 
@@ -83,8 +84,6 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
     ],
 )
 def test_remote_target_is_updated_only_to_reachable_contact(side, contact, is_followed):
-    record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
-    record.caller.contact = PRIVATE
-    assert not update_remote_target(record, CallPartyReference(record.key, b"", b"unknown", True), OTHER)
-    assert update_remote_target(record, CallPartyReference(record.key, b"", b"b", False), contact) == is_followed
-    assert side.contact == (contact if is_followed else before)
+    (party,) = view_of(DialogRecord(b"x\0a", callees=[side])).callees
+    assert update_remote_target(party, contact) == is_followed
+    assert party.contact == (contact if is_followed else side.contact)

@@ -6,13 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import (
-    STEP_CALLING_TARGET,
-    CallPartyReference,
-    TransferState,
-    mark_party_as_having_left,
-    store_transfer_state,
-)
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.dialog.record import find_leg_offset
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -49,7 +44,7 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
 def test_phone_supports_methods_from_allow_of_its_register(tmp_path: Path, callee, methods, supports_refer) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
-    kit.world.worker.features[CallTracker].stores_sdp = True
+    kit.world.worker.features[CallTracker].forks.stores_sdp = True
     for user, source in (("alice", ALICE), ("bob", BOB)):
         registration = ScriptedPhone(user, address(source)).register(headers=f"Allow: {methods}")
         kit.receive(registration, source=source)
@@ -87,7 +82,7 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supp
         call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
     dialog = world.bridged_calls.load_dialog(record.key)
-    assert dialog.modify_record(lambda record: not change(record))
+    assert dialog.update(lambda record: not change(record))
     dialog.callee_leg_offset, dialog.from_caller = (
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),
         False,

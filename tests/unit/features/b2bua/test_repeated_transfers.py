@@ -1,5 +1,6 @@
 """Tests for repeated transfers of one caller, and for transfers resumed after a crash."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -11,10 +12,9 @@ from proxy.dialog.bridge import (
     STEP_REINVITING_TARGET,
     STEP_REINVITING_TRANSFEREE,
     STEP_TRANSFER_FAILED,
-    read_transfer_state,
 )
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from tests.support.b2bua.attended_transfer import AttendedTransfer
@@ -83,9 +83,7 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, worker_sur
 def complete_transfer(directory, policy=None):
     """Complete a transfer of the carrier to 103; return the office and the dialog with 103."""
     harness = BlindTransfer(directory, policy=policy)
-    key = read_transfer_state(
-        harness.world.bridged_calls.load_dialog(transferred_call_key(harness)).encoded_record
-    ).target_call_key
+    key = harness.world.bridged_calls.load_dialog(transferred_call_key(harness)).transfer.target_call_key
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
@@ -103,7 +101,8 @@ def test_replacement_worker_ends_other_bridged_leg(tmp_path):
 
 def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     harness, call = complete_transfer(tmp_path)
-    assert call.modify_record(lambda record: not setattr(record, "dialog_id_serial_number", 99))
+    other_call = replace(call.record(), dialog_id_serial_number=99)
+    assert call.update(lambda _: bytearray(encode_dialog_record(other_call)))
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert harness.new_methods(harness.target) == []
 
@@ -246,9 +245,7 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     harness.answer(harness.target, TARGET_SDP)
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
     assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(step=STEP_BRIDGING_CALLS)
-    ended = bridged_calls.load_dialog(
-        (key, read_transfer_state(bridged_calls.load_dialog(key).encoded_record).target_call_key)[ends]
-    )
+    ended = bridged_calls.load_dialog((key, bridged_calls.load_dialog(key).transfer.target_call_key)[ends])
     assert ended.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.start_worker()
     harness.world.bridged_calls.get_or_create_transfer(key).bridge_calls()

@@ -3,13 +3,8 @@
 import pytest
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.dialog.bridge import (
-    STEP_AWAITING_TARGET_OFFER,
-    CallPartyReference,
-    TransferState,
-    mark_party_as_having_left,
-    store_transfer_state,
-)
+from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, TransferState
+from proxy.dialog.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED
 from proxy.dialog.states import DialogState, EndReason
@@ -24,6 +19,7 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from tests.support.b2bua.answered_call import Call
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.calls.bench import request
+from tests.support.calls.dialog_views import view_of
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.calls.world import World
@@ -42,10 +38,10 @@ def test_billed_account_carries_over_to_new_call(payer):
     bridged_calls = call.kit.world.bridged_calls
     dialog = bridged_calls.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
-        assert dialog.modify_record(lambda record: setattr(record, "forwarded_by", payer) is None)
+        assert dialog.update(lambda record: setattr(record, "forwarded_by", payer) is None)
     callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    assert dialog.update(lambda record: store_transfer_state(record, transfer_state) is None)
     bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     (invite,) = call.kit.world.collect_sent_messages()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
@@ -89,12 +85,12 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     transfer_state = make_server_initiated_transfer(
         CallPartyReference(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
     )
-    assert dialog.modify_record(lambda record: not setattr(record, "forwarded_by", b"a@b@example.com"))
-    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    assert dialog.update(lambda record: not setattr(record, "forwarded_by", b"a@b@example.com"))
+    assert dialog.update(lambda record: store_transfer_state(record, transfer_state) is None)
     bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
     payer = resume.find_user_to_bill_for_transfer(
-        flow.world.worker, [(dialog.record(), transfer_state.transferor_endpoint(dialog.key))]
+        flow.world.worker, [dialog.party(transfer_state.transferor_endpoint(dialog.key))]
     )
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
@@ -108,7 +104,7 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     transfer_state = make_server_initiated_transfer(
         CallPartyReference(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
-    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    assert dialog.update(lambda record: store_transfer_state(record, transfer_state) is None)
     flow.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert (
         flow.world.bridged_calls.load_dialog(transfer_state.target_call_key).record().forwarded_by == b"bob@example.com"
@@ -121,12 +117,10 @@ def test_unauthenticated_from_identity_is_not_billed():
     (before,) = call.records()
     bridged_calls = call.kit.world.bridged_calls
     dialog = bridged_calls.load_dialog(before.key)
-    assert dialog.modify_record(
-        lambda record: setattr(record, "flags", record.flags & ~FLAG_CALLER_AUTHENTICATED) is None
-    )
+    assert dialog.update(lambda record: setattr(record, "flags", record.flags & ~FLAG_CALLER_AUTHENTICATED) is None)
     callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    assert dialog.update(lambda record: store_transfer_state(record, transfer_state) is None)
     bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert call.kit.world.collect_sent_messages() == []
 
@@ -136,10 +130,8 @@ def test_unauthenticated_from_identity_is_not_billed():
 def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
-    endpoint = CallPartyReference(record.key, b"", b"b", is_caller)
-    user = resume.find_user_to_bill_for_transfer(
-        PolicyKit().world.worker, [(record, endpoint.opposite_party), (record, endpoint)]
-    )
+    party = view_of(record).find_party(b"b", is_caller)
+    user = resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, [party.other, party])
     assert user.aor == b"bob@example.com"
 
 
@@ -160,7 +152,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
         "the same transfer may claim it again after a worker crash"
     )
     assert not ask_transfer_target_for_sdp_offer(bridged_calls, b"another call", transfer_state, b"", b"")
-    assert bridged_calls.load_dialog(before.key).modify_record(
+    assert bridged_calls.load_dialog(before.key).update(
         lambda record: mark_party_as_having_left(record, caller, caller) is None
     )
     assert not ask_transfer_target_for_sdp_offer(bridged_calls, b"a call", transfer_state, b"", b"")
@@ -198,7 +190,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
     call = Call()
     (before,) = call.records()
     bridged_calls, (leg,) = call.kit.world.bridged_calls, before.callees
-    assert bridged_calls.load_dialog(before.key).modify_record(lambda record: not change(record, record.callees[0]))
+    assert bridged_calls.load_dialog(before.key).update(lambda record: not change(record, record.callees[0]))
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
     consultation = find_consultation_call(
         bridged_calls, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
@@ -334,9 +326,7 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
-    parties = [
-        (dialog_record, CallPartyReference(dialog_record.key, b"", b"x", True)) for dialog_record in (first, second)
-    ]
+    parties = [view_of(dialog_record).caller for dialog_record in (first, second)]
     assert resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, parties).aor == b"bob@example.com"
 
 

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.session_timers import active_session_timers
 from proxy.features.b2bua.session_refresh import sdp_for_session_refresh_if_due
 from proxy.features.media.anchor_options import anchor_request_media
@@ -133,7 +132,7 @@ def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
 def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
     dialog = harness.world.bridged_calls.load_dialog(transferred_call_key(harness))
-    record, transfer_state = dialog.record(), read_transfer_state(dialog.encoded_record)
+    record, transfer_state = dialog.copy(), dialog.transfer
     (transfer_state.moh_reinvite_cseq, transfer_state.moh_offer_sdp, transfer_state.interim_answer_sdp) = (
         1,
         b"an offer",

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from proxy.dialog.bridge import STEP_BRIDGING_CALLS, read_transfer_state
+from proxy.dialog.bridge import STEP_BRIDGING_CALLS
 from proxy.features.b2bua.transfer import Transfer
 from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone
@@ -34,7 +34,7 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
 
     def revise(transfer: Transfer, change) -> bool:
         dialog = transfer.load_dialog()
-        if read_transfer_state(dialog.encoded_record).step == STEP_BRIDGING_CALLS:
+        if dialog.transfer.step == STEP_BRIDGING_CALLS:
             raise Killed
         return go_on(transfer, change)
 

@@ -114,7 +114,7 @@ def expected_states(calls: list[RandomCall]) -> dict[str, str]:
 @pytest.mark.parametrize("seed", range(3))
 def test_blf_always_matches_call_state(tmp_path, seed):
     rng, harness, calls = random.Random(seed), Harness(tmp_path, *NAMES), []
-    harness.world.worker.features[CallTracker].stores_sdp = False  # so that REFER is relayed
+    harness.world.worker.features[CallTracker].forks.stores_sdp = False  # so that REFER is relayed
     for watcher in NAMES:
         for user in NAMES:
             assert watcher == user or harness.subscribe(watcher, user).status == 200

@@ -113,7 +113,7 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
         replicate_remote_response(flow, 486 if "failed" in case else 180, at)
     if "dead" in case:
-        worker.features[CallTracker].take_over_orphaned_invite(flow.phones["alice"].invite)
+        worker.features[CallTracker].failover.take_over_orphaned_invite(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     # the node with the latest update
     node = 2 if "nobody" in case else 3 if "failed" in case else 1
@@ -131,7 +131,7 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
     call = worker.dialog_tracker.get_dialog(b"x\0alice1")
     call.on_provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.hostport_with_uri_params)
     if is_dead:
-        worker.features[CallTracker].take_over_orphaned_invite(flow.phones["alice"].invite)
+        worker.features[CallTracker].failover.take_over_orphaned_invite(flow.phones["alice"].invite)
     flow.run(["reply third 486"])
     assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 

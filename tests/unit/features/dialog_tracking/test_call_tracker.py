@@ -10,16 +10,17 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
+from proxy.features.uac.dialog_client import DialogRequest
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
+from tests.support.calls.dialog_views import view_of
 from tests.support.calls.flow import Flow
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
@@ -68,7 +69,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     """It also sets the ping flags and the sharing tag, even if the dialog already exists."""
     policy = "\n".join(f"request.{step}" for step in (*steps, "relay()"))
     kit = with_policy(tmp_path, policy, profiles=["caller"])
-    kit.world.worker.features[CallTracker].stores_sdp = True  # the record then stores more fields
+    kit.world.worker.features[CallTracker].forks.stores_sdp = True  # the record then stores more fields
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert invite.header("Record-Route"), "otherwise the BYE would bypass the server"
     kit.answer(invite, 200)
@@ -333,11 +334,7 @@ def test_bye_includes_operator_headers_only_if_well_formed(flow: Flow, lines: by
     ((key, _),) = flow.world.dialog_table.scan(0, 9)[0]
     dialog = flow.world.worker.dialog_tracker.get_dialog(key)
 
-    def add(record: DialogRecord) -> bool:
-        record.variables[DIALOG_VARIABLE_FOR_BYE_HEADERS] = lines
-        return True
-
-    assert dialog.modify_record(add)
+    assert dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, lines)
     flow.run(["end alice-2", "sweep"])
     assert flow.phones["bob"].last("BYE").named(b"X") == expected
 
@@ -378,8 +375,14 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
-            flow.world.bridged_calls.in_dialog_sender.send_in_dialog_request(
-                record, leg, to_caller, "INFO", 9, print, HeadersAndBody()
+            flow.world.bridged_calls.in_dialog_sender.send(
+                DialogRequest(
+                    view_of(replace(record, callees=[leg])).find_party(leg.tag, to_caller),
+                    "INFO",
+                    9,
+                    print,
+                    HeadersAndBody(),
+                )
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
     assert [datagram.to for datagram in flow.world.collect_sent_messages()] == sides * 2
@@ -387,9 +390,7 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     (record,), offer = records(flow.world.dialog_table), HeadersAndBody(b"X: 1\r\n", b"v=0\r\n")
-    flow.world.bridged_calls.in_dialog_sender.send_in_dialog_request(
-        record, record.callees[0], False, "INVITE", 9, print, offer
-    )
+    flow.world.bridged_calls.in_dialog_sender.send(DialogRequest(view_of(record).callees[0], "INVITE", 9, print, offer))
     flow.describe(flow.world.collect_sent_messages())
     flow.run(["reply bob 200"])
     received = [(message.method, message.named(b"X"), message.body) for message in flow.phones["bob"].received[-2:]]
@@ -438,8 +439,8 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     (record,), statuses = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
         arguments = "INVITE", number, print, HeadersAndBody()
-        flow.world.bridged_calls.in_dialog_sender.send_in_dialog_request(
-            record, record.callees[0], False, *arguments, on_response=statuses.append
+        flow.world.bridged_calls.in_dialog_sender.send(
+            DialogRequest(view_of(record).callees[0], *arguments, on_response=statuses.append)
         )
         flow.describe(flow.world.collect_sent_messages())
         flow.run([f"reply bob {status}"] * 2)

@@ -41,7 +41,7 @@ def new_invites(sent: list[Sent]) -> list[str]:
 def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
-    assert [branch.failure_status for branch in load_pending_invite_state(node.dialog.encoded_record).branches] == [
+    assert [branch.failure_status for branch in load_pending_invite_state(node.dialog).branches] == [
         408,
         0,
     ]
@@ -261,10 +261,10 @@ def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: 
     node.follow_up(answer, "ACK")
 
     def forget_shift(record) -> bool:
-        record.callees[0].proxy_cseq_to_callee = 0
+        record.callees[0].own_cseq = 0
         return True
 
-    assert node.dialog.modify_record(forget_shift)
+    assert node.dialog.update(forget_shift)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     callers_cseq = answer.message.cseq + node._request_serial
     assert bye.message.cseq == callers_cseq + 1
@@ -380,8 +380,8 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     (answer,) = responses(node.answer(node.dial("bob"), 200))
     node.follow_up(answer, "ACK")
     calls = node.takeover.call_tracker
-    calls.stores_sdp = True
-    node.dialog.modify_record(ping_both_parties_now)
+    calls.forks.stores_sdp = True
+    node.dialog.update(ping_both_parties_now)
     node.advance(30)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     InDialogSender(node.world.worker, calls.dialog_tracker).send_due_requests_for_dialog(node.key)
@@ -454,9 +454,9 @@ def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: 
 
 def test_outdated_fork_does_not_write_into_the_tombstone_of_its_call(node: Node) -> None:
     node.ring("bob")
-    dialog, store = node.dialog, node.takeover.dialog_store
+    dialog = node.dialog
     dialog.on_failure(486)
-    store.remove_ended_dialog(node.key, dialog.cas_token, dialog.encoded_record)
+    dialog.remove()
     tombstone = node.dialog.encoded_record
     node.hang_up()
     assert node.dialog.encoded_record == tombstone

@@ -20,7 +20,7 @@ from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, N
 
 def test_branch_is_stored_until_the_final_response(node: Node) -> None:
     invite = node.dial("+4930")
-    (branch,) = load_pending_invite_state(node.dialog.encoded_record).branches
+    (branch,) = load_pending_invite_state(node.dialog).branches
     assert (branch.via_branch, branch.gateway) == (invite.message.branch, b"north")
     assert (branch.destination, branch.target.uri) == (invite.to, invite.message.request_uri)
     node.answer(invite, 200)

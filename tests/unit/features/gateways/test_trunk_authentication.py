@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CallPartyReference, store_transfer_state
+from proxy.dialog.bridge import CallPartyReference
+from proxy.dialog.bridged import store_transfer_state
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import BYE_PENDING_FLAGS
 from proxy.dialog.local_requests import HeadersAndBody
@@ -14,10 +15,12 @@ from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
+from proxy.features.uac.dialog_client import DialogRequest
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.sip.patching import build_response
+from tests.support.calls.dialog_views import view_of
 from tests.support.features.gateway_calls import (
     POLICY,
     answered_call,
@@ -343,7 +346,7 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     ((key, _),) = tracker.store.table.scan(0, 1000)[0]
     dialog = tracker.get_dialog(key)
     assert dialog is not None
-    dialog.modify_record(lambda record: not record.variables.update({DIALOG_VARIABLE_FOR_BYE_HEADERS: b"X: 1\r\n"}))
+    dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, b"X: 1\r\n")
     # the dialog identifies the gateway
     sources = worker.features[Gateways].index_by_source_address = GatewaysBySourceAddress()
     sources.set_addresses(Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),))
@@ -375,7 +378,7 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode_dialog_record(*kit.world.dialog_table.scan(0, 1000)[0][0])
         arguments = "INVITE", number, statuses.append, HeadersAndBody(body=body)
-        own.send_in_dialog_request(record, record.callees[0], False, *arguments, on_response=received.append)
+        own.send(DialogRequest(view_of(record).callees[0], *arguments, on_response=received.append))
         (again,) = requests(kit.answer(kit.world.collect_sent_messages()[0], 407, headers=covers))
         digests.add(digest_params(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
@@ -413,7 +416,7 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
     leaving_party = CallPartyReference(key, b"", b"callee-5060", True)
     plan = make_server_initiated_transfer(leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge")
-    assert bridged_calls.load_dialog(key).modify_record(lambda record: not store_transfer_state(record, plan))
+    assert bridged_calls.load_dialog(key).update(lambda record: not store_transfer_state(record, plan))
     transfer = bridged_calls.get_or_create_transfer(key)
     transfer.request_transferee_offer(lambda sdp, offer: None)
     (first,) = requests(kit.world.collect_sent_messages())

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
-from proxy.features.media.anchoring import copy_dialog_with_call_quality
+from proxy.features.media.anchoring import add_call_quality
 from proxy.features.media.quality import add_packet_counts_of_previous_relays, decode_quality_stats, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
@@ -87,11 +85,9 @@ def test_report_does_not_change_cdr_already_written(call):
         return True
 
     ((key, _),) = call.world.dialog_table.scan(0, 10)[0]
-    assert call.world.worker.dialog_tracker.get_dialog(key).modify_record(seal)
+    assert call.world.worker.dialog_tracker.get_dialog(key).update(seal)
     assert call.report(call.alice, SPACED) == 200
-    assert not call.world.worker.dialog_tracker.get_dialog(key).edit_encoded_record(
-        partial(copy_dialog_with_call_quality, {"caller": {}})
-    )
+    assert not call.world.worker.dialog_tracker.get_dialog(key).update(add_call_quality, {"caller": {"packets": 1}})
     assert call.media is None
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CallPartyReference
 from proxy.features.topology_hiding.session_timers import parse_session_timer, store_sent_sdp, strip_timer_headers
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, REQUIRE, ROUTE, SESSION_EXPIRES, SUPPORTED, VIA
@@ -344,5 +343,5 @@ def test_last_sdp_sent_is_stored_for_refresh_if_it_fits(tmp_path, size):
     """An oversized SDP clears the stored one, which is no longer valid."""
     flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "", "body=v=0")
     call = flow.world.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
-    store_sent_sdp(call, CallPartyReference(call.key, call.did, b"bob", False), b"x" * size)
+    store_sent_sdp(call.find_party(b"bob"), b"x" * size)
     assert len(call.record().caller.sdp) == {0: 3, MAX_DIALOG_SDP_BYTES: size}.get(size, 0)

@@ -14,13 +14,13 @@ from proxy.features.topology_hiding.b2bua_tags import (
     encrypt_dialog_ids_in_header,
     encrypt_tag,
     header_changes_to_set_tag,
-    split_replaces_value,
     to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
+from proxy.sip.references import split_replaces_value
 from proxy.sip.scanner import hash_call_id
 from tests.support.calls.bench import request
 

@@ -192,15 +192,18 @@ def test_callee_leg_is_found_after_peer_reorders_legs(pair):
     matched = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
     assert matched is not None
 
-    def reorder(record: DialogRecord) -> bool:
+    def reorder(call) -> bytearray:
+        record = call.record()
         record.callees.insert(0, Leg(b"other", b"sip:c@192.0.2.3", state=DialogState.DELETED))
-        return True
+        return bytearray(encode_dialog_record(record))
 
-    assert dialog.modify_record(reorder)
+    sender = matched.sender()
+    assert dialog.update(reorder)
     pair.b.replicate_from(pair.a)
     assert matched.on_bye_response(2, 200)
     assert [leg.cseq for leg in matched.record().callees] == [0, 0]
     assert [leg.caller_cseq for leg in matched.record().callees] == [0, 2]
+    assert (sender.callee_tag, sender.cseq) == (b"b", 2), "a party follows its leg too"
 
 
 def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):

@@ -9,7 +9,8 @@ import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog import layout
-from proxy.dialog.bridge import CallPartyReference, TransferState, mark_party_as_having_left, read_bridge_state
+from proxy.dialog.bridge import CallPartyReference, TransferState
+from proxy.dialog.bridged import mark_party_as_having_left
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, packed_early_and_active_count
@@ -19,6 +20,7 @@ from proxy.limits.counters import CREATED_DIALOGS
 from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite
+from tests.support.calls.dialog_views import view_of
 from workers.control.commands import CommandRegistry, dialog_base
 from workers.control.commands.b2b import (
     LEG_TYPE_SERVER,
@@ -125,7 +127,7 @@ def bridge(control: DialogCommands, *names: bytes, as_caller: bool = False) -> l
     calls = [tracker.get_dialog(control.record(name).key) for name in names]
     ends = [CallPartyReference(call.key, call.did, b"bob", as_caller) for call in calls]
     for call, endpoint, peer in zip(calls, ends, reversed(ends), strict=True):
-        assert call.modify_record(partial(joined, endpoint=endpoint, peer=peer))
+        assert call.update(partial(joined, endpoint=endpoint, peer=peer))
     return calls
 
 
@@ -203,11 +205,11 @@ def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
     control.add(b"dora", 4, DialogState.EARLY, 9)
     call, want_end = control.record(b"dora"), dialog_base.mark_dialog_for_termination
 
-    def overtaken(record: DialogRecord, now: int) -> bool:
-        monkeypatch.setattr(dialog_base, "mark_dialog_for_termination", want_end)
-        assert control.table.commit(
-            call.key, control.table.read_with_cas_token(call.key)[1], encode_dialog_record(call), 2**31, 0
-        )
+    tokens = [control.table.read_with_cas_token(call.key)[1]]
+
+    def overtaken(record, now: int) -> bool:
+        if tokens:
+            assert control.table.commit(call.key, tokens.pop(), encode_dialog_record(call), 2**31, 0)
         return want_end(record, now)
 
     monkeypatch.setattr(dialog_base, "mark_dialog_for_termination", overtaken)
@@ -280,7 +282,7 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer_request
     assert b";branch=z9hG4bK" in plan.refer_request
     assert record.flags & layout.FLAG_HAS_BRIDGE_STATE
-    assert read_bridge_state(encode_dialog_record(record)) is not None
+    assert view_of(record).bridge is not None
     follow_up = TransferState.decode(plan.follow_up_transfer)
     assert (plan.control_command, follow_up.control_command, follow_up.has_transferor_left) == (
         *[b"b2b_trigger_scenario"] * 2,

@@ -180,6 +180,6 @@ async def find_password(user, domain): return None
             script.find_password,
         )
         results.append(
-            (worker.features[TopologyHiding].policy_uses_topology_hiding, worker.features[CallTracker].stores_sdp)
+            (worker.features[TopologyHiding].policy_uses_topology_hiding, worker.features[CallTracker].forks.stores_sdp)
         )
     assert results == [(True, False), (False, True), (False, False)]

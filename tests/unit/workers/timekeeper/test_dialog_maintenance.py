@@ -15,9 +15,8 @@ import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.call_detail import build_cdr, format_cdr
-from proxy.dialog.deadlines import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
-from proxy.dialog.decoded import encode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.intervals import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
@@ -29,6 +28,7 @@ from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
+from tests.support.calls.dialog_views import view_of
 from tests.support.shm.processes import run
 from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
 from tests.support.workers.changed_settings import with_setting
@@ -126,13 +126,13 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     first, second, file = node.ended(), node.call(3), CdrFile(node.context.config.dialog.cdr_file)
     assert second.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    assert file.append([format_cdr(first.key, first.encoded_record, ())])
+    assert file.append([format_cdr(first, ())])
     assert node.tick(5) == 0
     assert read_last_cdr_dialog_ids(file.path) == [call.record().unique_dialog_id for call in (first, second)]
     assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
     adopted = replace(first.record(), dialog_id_serial_number=DIALOG_ID_OPENSIPS_FORMAT_BIT | 7)
-    line = format_cdr(adopted.key, encode_dialog_record(adopted), ())
+    line = format_cdr(view_of(adopted), ())
     assert all(node.timekeeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
     assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_dialog_id]
 

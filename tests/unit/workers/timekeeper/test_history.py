@@ -12,6 +12,7 @@ from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dial
 from proxy.dialog.ended_call import build_call_history_entry, encode_call_event
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
@@ -20,6 +21,7 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from proxy.shm.history_codec import add_answered_call_to_history, split_events
+from tests.support.calls.dialog_views import view_of
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.event_text import (
@@ -239,7 +241,7 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, context
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
         for _ in range(4):  # as when a media relay does not respond
-            timekeeper.record_ended_call(record.key, encode_dialog_record(record))
+            timekeeper.record_ended_call(view_of(record))
     (one,) = history_texts(context, ALICE.decode())
     assert ", 3 times since " in one
 
@@ -251,14 +253,14 @@ def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, cont
     record.created_ms = record.ended_ms = NOW * 1_000
     for name in b"abacbcadde":
         record.answered_ms = NOW * 1_000 * (name in b"de")
-        timekeeper.record_ended_call(b"%c\0a" % name, encode_dialog_record(record))
+        timekeeper.record_ended_call(DialogView(b"%c\0a" % name, encode_dialog_record(record)))
     history_events = [HistoryEvent.decode(message[1:]) for message in mailbox.pop_messages(9)]
     timekeeper.replicate_answered_call_events()
     (answered,) = mailbox.pop_messages(9)
     history_events += map(HistoryEvent.decode, split_events(answered[1:]))
     assert [(event.call_id, event.node) for event in history_events] == [(b"%c" % name, 7) for name in b"abcade"]
     record.created_ms, record.answered_ms = record.created_ms + 1, 0  # the same phone tries again
-    timekeeper.record_ended_call(b"a\0a", encode_dialog_record(record))
+    timekeeper.record_ended_call(DialogView(b"a\0a", encode_dialog_record(record)))
     assert len(mailbox.pop_messages(9)) == 1
 
 
@@ -369,7 +371,7 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
     history, body = (
         CallAndRegistrationHistory.create(None, MIN_FILE_BYTES),
-        encode_call_event(record.key, encode_dialog_record(record), 7),
+        encode_call_event(view_of(record), 7),
     )
     # repeated after a crash before the dialog was removed
     assert [add_answered_call_to_history(history.ring_buffer, body) for _ in range(2)] == [True, False]

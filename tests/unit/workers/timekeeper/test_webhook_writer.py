@@ -18,6 +18,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
+from tests.support.calls.dialog_views import add_flags
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.log_levels import SharedLogLevels
@@ -316,7 +317,9 @@ def test_corrupt_record_does_not_block_other_calls(node):
 
 def test_reported_ended_call_does_not_start_again(node):
     """Its record is kept for the other nodes."""
-    assert node.call().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, FLAG_CDR_WRITTEN)
+    call = node.call()
+    assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    assert call.update(add_flags, FLAG_CDR_WRITTEN)
     node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     assert node.queued_events() == []
 

@@ -140,7 +140,7 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialog_tracker
     tracker.store.rules = DialogTrackingSettings(node_id=3, is_anycast_cluster=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
-    assert tracker.get_dialog(key).modify_record(bool)
+    assert tracker.get_dialog(key).update(bool)
     assert node.receive(alice.cancel()) == 3
     node.flow.run(["reply bob 200", "ack alice"])
     assert node.receive(alice.in_dialog("INVITE")) == 1

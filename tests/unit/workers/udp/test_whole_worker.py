@@ -248,7 +248,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
     call = worker.dialog_tracker.create(parse(new), worker_address)
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), worker_address, phone)
-    assert call.modify_record(partial(mark_dialog_for_termination, now=0))
+    assert call.update(partial(mark_dialog_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_TIMER_EXPIRED](call.key)
     assert "BYE" in {message.method for message in harness.send()}
     assert worker.dialog_tracker.subscriptions.table is harness.context.tables.subscriptions
@@ -348,7 +348,7 @@ def test_worker_installs_all_policy_features(harness, tmp_path):
     assert None not in handlers
     assert (
         worker.features[TopologyHiding].policy_uses_topology_hiding,
-        worker.features[CallTracker].stores_sdp,
+        worker.features[CallTracker].forks.stores_sdp,
         core.policy_rewrites_caller_id,
     ) == (True, True, True)
 

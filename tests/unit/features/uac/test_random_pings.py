@@ -1,4 +1,4 @@
-"""The fast path for in-dialog pings sends and stores exactly what the general path does."""
+"""Pings of established calls whose records have random combinations of unusual values."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ from random import Random
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog import layout
-from proxy.dialog.deadlines import OPTIONS_PING_FLAGS, DialogTimerSettings
+from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.outage import Outage
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
-from proxy.features.uac import dialog_requests
-from proxy.features.uac.fast_pings import send_routine_pings
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.named_values import encode_pairs
@@ -86,48 +85,41 @@ class RandomCalls:
         store = self.tracker.store
         store.commit_record(key, store.read_record(key)[1], encode_dialog_record(record))
 
-    def play(self, seed: int) -> list[object]:
-        """Return all messages and records of two rounds of pings."""
+    def play(self, seed: int) -> list:
+        """Return the requests of two rounds of pings, which get random responses."""
         self.random.seed(seed)
-        world, key, trace = self.world, b"call-%d\0a" % seed, []
+        world, key, requests = self.world, b"call-%d\0a" % seed, []
         self.store_call(key)
         if self.pick(False, True):
             Outage(world.dialog_table).record(world.worker.wall_ms - 20_000, world.worker.wall_ms)
         for _ in range(2):
             world.unreachable_addresses = self.pick(set(), {address("192.0.2.2:5060")})
             world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
-            sent = world.collect_sent_messages()
-            for request in sent[:]:
+            for request in world.collect_sent_messages():
                 start_line = b"SIP/2.0 %d X\r\n" % self.pick(200, 100, 405, 407, 408, 480, 481, 503)
-                sent += world.deliver(start_line + request.data.partition(b"\r\n")[2], request.to)
-            trace += [(each.data, each.to.hostport, each.listener) for each in sent + world.wait(33)]
-            record = self.tracker.get_dialog(key).record()
-            for leg in (record.caller, *record.callees):
-                leg.nat_address = leg.nat_address.partition(b";flow")[0]  # each table numbers its flows differently
-            trace += [record, world.count("sipherd:dialog_pings")]
-        return trace
+                world.deliver(start_line + request.data.partition(b"\r\n")[2], request.to)
+                requests.append(request.message)
+            world.wait(33)
+        return requests
 
 
-def test_fast_path_equals_general_path(tmp_path, monkeypatch):
-    fast, general, taken = RandomCalls(tmp_path / "fast"), RandomCalls(tmp_path / "general"), []
-
-    def send_if_fast(worker, *arguments):
-        taken.append(worker is fast.world.worker and send_routine_pings(worker, *arguments))
-        return taken[-1]
-
-    monkeypatch.setattr(dialog_requests, "send_routine_pings", send_if_fast)
+def test_each_ping_names_its_leg_and_has_a_new_stored_cseq(tmp_path):
+    calls, count = RandomCalls(tmp_path / "world"), 0
     for seed in range(SEEDS):
-        assert fast.play(seed) == general.play(seed), f"seed {seed}"
-    assert sum(taken) > SEEDS / 2
-    assert not [event for event in fast.world.log.events if event[0] == "error"]
+        pings = [(each.to_tag, each.from_tag, each.cseq) for each in calls.play(seed) if each.method == "OPTIONS"]
+        assert len(set(pings)) == len(pings), seed
+        for to_tag, from_tag, cseq in pings:
+            party = calls.tracker.find_party_by_tags(b"call-%d" % seed, to_tag, from_tag)
+            assert party.other.cseq < cseq <= party.own_cseq, seed
+        count += len(pings)
+    assert count > 2 * SEEDS
+    assert not [event for event in calls.world.log.events if event[0] == "error"]
 
 
-def test_reloaded_interval_applies_to_both_paths(tmp_path):
+def test_reloaded_interval_applies_to_existing_calls(tmp_path):
     calls = RandomCalls(tmp_path / "world")
     calls.oddity, sender = 0, calls.world.bridged_calls.in_dialog_sender
     calls.tracker.store.rules = DialogTrackingSettings(timer_settings=DialogTimerSettings(options_ping_interval_s=10))
-    for key, callee_call_id in ((b"fast\0a", b""), (b"general\0a", b"other")):
-        calls.store_call(key)
-        calls.tracker.get_dialog(key).set_optional_field(b"call_id", callee_call_id)
-        sender.send_due_requests_for_dialog(key)
-        assert calls.tracker.get_dialog(key).record().next_check_at == calls.world.worker.wall + 10
+    calls.store_call(b"call\0a")
+    sender.send_due_requests_for_dialog(b"call\0a")
+    assert calls.tracker.get_dialog(b"call\0a").next_check_at == calls.world.worker.wall + 10
