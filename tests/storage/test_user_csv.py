@@ -258,3 +258,35 @@ def test_aliases_are_imported_without_taking_any_from_another_user(db, rows):
     dump = "alias_username,alias_domain,username,domain\n+100,example.com,007,example.com\n101,example.net,007,\n"
     assert "0 added, 1 changed, 1 unchanged" in load(dump, "--move")
     assert rows("SELECT username FROM dbaliases") == [{"username": "007"}] * 2
+
+
+@on_sqlite
+def test_rows_of_totals_are_no_users(db):
+    totals = [
+        ",Total,,2",
+        "TOTAL:,2,2,2",
+        ',Summe,,"1.234,50"',
+        ",Grand Total,,",
+        "Berlin Count,2,,2",
+        ",Итого,,2 users",
+    ]
+    users = [
+        ",total,example.com,2",
+        ",sum@example.com,,2",
+        ",count,,s3cret",
+        ",1001,,total",
+        ",totally,,2",
+        "Total Ltd,1002,,2",
+    ]
+    assert (
+        "line 2 and 5 more: the row looks like a total"
+        in db.load("\n".join(["site,username,domain,password", *totals, *users]))[1]
+    )
+    assert [line.split(",")[0] for line in db.export().split()[1:]] == [
+        "1001",
+        "1002",
+        "count",
+        "sum",
+        "total",
+        "totally",
+    ]

@@ -129,6 +129,9 @@ class CsvImport(ABC):
 
     def _parse_row(self, record: CsvRow) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.
+        if record.is_total:
+            self._add_warning("the row looks like a total and is skipped; to import it, write NAME@DOMAIN", record)
+            return
         if record.is_commented_out:
             if self._csv_sheet.first_column != "password":
                 self._add_warning("the row is commented out and skipped; a ' in front imports it as it is", record)

@@ -15,6 +15,7 @@ from proxy.errors import SipherdError
 from workers.provisioning.damaged_cells import is_formula_error
 
 _CSV_DELIMITERS: Final = ",;\t|"
+_MAX_LABEL_CHARACTERS: Final = 100
 _MAX_LINES_ABOVE_HEADER: Final = 50
 _EXCEL_DEFAULT_CSV_ENCODING: Final = "cp1252"  # what Excel saves as "CSV" in western locales
 _WORKBOOK_FILE_MAGIC_BYTES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .ods; .xls
@@ -31,19 +32,28 @@ _COMMENT_MARKS: Final = ("#", "//", "--")
 # An apostrophe in front keeps a row's first cell from starting a comment; "--" gets one as a formula.
 _COMMENT_LIKE_PATTERN: Final = re.compile(r"'*(?:#|//)")
 _NON_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]")
+# The labels that spreadsheets and people give to a row of totals, possibly after a group's name or with a count.
+_TOTAL_LABEL_PATTERN: Final = re.compile(
+    r"(?:[^@]* )?(?:(?:sub-?|sous-|grand)?tota(?:l[est]?|al)|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|anzahl"
+    r"|sum|summa|somm[ae]|count|average|razem|celkem|toplam|yhteensä|итого?|всего|[合総集总汇][計计总]|합계)"
+    r"(?:[ :][^@]*)?",
+    re.IGNORECASE,
+)
+_TOTAL_VALUE_PATTERN: Final = re.compile(r"[\d\s.,'%$€£-]{0,20}|\d+ [^\W\d]+|=[A-Z]+\(.*\)")
 
 
 class CsvRow(NamedTuple):
     """One data row of a CSV file.
 
     It holds the row's first line number, the cells of the known columns, whether the row has
-    more cells than the header, and whether it starts like a comment.
+    more cells than the header, whether it starts like a comment, and whether it is a row of totals.
     """
 
     line_number: int
     cells: dict[str, str]
     has_extra_cells: bool
     is_commented_out: bool
+    is_total: bool
 
 
 class CsvFileReader:
@@ -59,7 +69,7 @@ class CsvFileReader:
         self.warnings: list[str] = []
         self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
         self._columns_by_normalized_name = {_NON_ALPHANUMERIC_PATTERN.sub("", name): name for name in columns}
-        self._synonyms = synonyms
+        self._synonyms, self._name_column = synonyms, columns[0]
         self._header_index, self._delimiter, self._header = self._find_header(columns[0])
         self._column_positions = self._locate_columns()
 
@@ -99,10 +109,20 @@ class CsvFileReader:
                         row[0] = row[0].removeprefix("'")
                     row += [""] * (width - len(row))
                     cells = {name: _unescape(row[position]) for name, position in self._column_positions.items()}
-                    yield CsvRow(line, cells, any(stripped[width:]), is_comment)
+                    yield CsvRow(line, cells, any(stripped[width:]), is_comment, self._is_total(stripped))
                 line = first_line + reader.line_num
         except csv.Error as error:
             raise SipherdError(f"line {line}: check the quotation marks ({error})") from None
+
+    def _is_total(self, cells: list[str]) -> bool:
+        """Return True for a row that has a label such as "Total", and otherwise only numbers."""
+        texts = [index for index, cell in enumerate(cells) if not _TOTAL_VALUE_PATTERN.fullmatch(cell)]
+        if len(texts) != 1 or texts[0] == self._column_positions.get("password"):
+            return False
+        name = dict(enumerate(cells)).get(self._column_positions[self._name_column], "")
+        if name.isdecimal() and float(name) > self.line_count:  # no count, but the extension of "Total Ltd"
+            return False
+        return _TOTAL_LABEL_PATTERN.fullmatch(cells[texts[0]][:_MAX_LABEL_CHARACTERS]) is not None
 
     def _decode(self, data: bytes, encoding: str | None) -> str:
         if data.startswith(_WORKBOOK_FILE_MAGIC_BYTES):
