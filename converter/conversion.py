@@ -185,7 +185,7 @@ def _convert(script: Path, defines: dict[str, str], interfaces: Mapping[str, lis
     )
     report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
     report.forced_verdicts_with_line_ranges += route_report.forced_verdicts_with_line_ranges
-    title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
+    title = f"Generated from {script.name} with `sipherd convert`. See convert.txt for open items."
     periodic = find_periodic_routes(parsed.blocks, script_index)
     clock = translate_timer_and_startup_routes(
         periodic, parsed.blocks, preprocessor.lines, script_index, translator, report

@@ -182,7 +182,7 @@ def _build_header_addition(scope: TranslationScope, function: str, name: str, va
     if function == "append_hf":
         return f"{message}.headers.append({value_code})"
     if not was_appended:
-        return f"{message}.headers.add({value_code})"
+        return f"{message}.headers.add({value_code}, below_added=True)"
     if was_inserted:
         scope.add_report_note("this header comes before those that were inserted earlier", SEVERITY_MINOR)
     return f"insert_header({message}, {value_code})"
@@ -254,7 +254,7 @@ def _convert_add_diversion(scope: TranslationScope, call: FunctionCall) -> Pytho
     """Translate `add_diversion("user-busy")`; the URI defaults to the original Request-URI."""
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_interpolated_string(scope, f"<{uri}>;reason={reason}")
-    scope.emit_line(f'request.headers.add("Diversion", {value.text})')
+    scope.emit_line(f'request.headers.add("Diversion", {value.text}, below_added=True)')
     if "diversion" in _removed_header_names(scope.script):
         scope.update_data_flow_facts(f"{STATE_HEADER_ADDED_PREFIX}diversion")
     return TRUE_LITERAL

@@ -23,6 +23,7 @@ from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
 from proxy.features.tasks.task import Task
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLES_WITH_ONE_GATEWAY_SET
+from workers.settings.converted_policy import header_order_warnings
 from workers.settings.policy_code import PolicyCode, compile_policy
 from workers.settings.policy_script import RoutingScript
 from workers.settings.script_analysis import (
@@ -419,6 +420,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         "sender first, or pass targets"
     )
     yield from task_warnings(analysis)
+    yield from header_order_warnings(analysis.sources[0].tree, path)
     for call in find_open_relays(analysis):
         location = f"{analysis.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {risk}"

@@ -87,11 +87,12 @@ class Headers:
             values = [part for value in values for part in split_commas(value)]
         return [decode_text(value) for value in values]
 
-    def add(self, name: str, value: str) -> None:
+    def add(self, name: str, value: str, *, below_added: bool = False) -> None:
         """Add a line above the existing lines of a header.
 
-        In a policy whose docstring says that `sipherd convert` has generated it, the line goes below those that the
-        policy has added, as with `insert_hf()`.
+        Args:
+            below_added: Put it below the lines that the policy has added, but above the received ones, as
+                `insert_hf()` does.
 
         Raises:
             ValueError: The server manages this header, or the value has a control character.
@@ -99,10 +100,10 @@ class Headers:
         Example:
             request.headers.add("Diversion", f"<{request.uri}>;reason=no-answer")
         """
-        self._writable_changes().add_first(encode_text(name), encode_text(value))
-
-    def _add_above_received(self, name: str, value: str) -> None:
-        self._writable_changes().add(encode_text(name), encode_text(value))
+        if below_added:
+            self._writable_changes().add(encode_text(name), encode_text(value))
+        else:
+            self._writable_changes().add_first(encode_text(name), encode_text(value))
 
     def append(self, name: str, value: str) -> None:
         """Add a line below the existing lines of a header.
