@@ -49,6 +49,7 @@ from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.tasks.task import Task, TaskError
 from proxy.gateways.routes import Routes
 from proxy.sip.sdp import MediaStream
+from workers.runtime.task_resources import resource
 
 __all__ = [
     "Address",
@@ -89,5 +90,6 @@ __all__ = [
     "on_request",
     "on_start",
     "password_source",
+    "resource",
     "task",
 ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import signal
 import threading
@@ -244,3 +245,46 @@ def test_upgrade_replaces_tasks_and_needs_their_libraries(make_server, tmp_path)
         (server.directory / "policy.py").write_text(POLICY.replace("VERSION = 1", "VERSION = 2"))
         send_signal(server, signal.SIGUSR2, " upgraded ")
         assert ask(server, "version.open") == "2 True"
+
+
+CLEAN_UP = """
+import atexit, functools, gzip, logging, threading
+
+@functools.cache
+def journal():
+    file = gzip.open(HERE / f"journal-{os.getpid()}", "wt")
+    atexit.register(file.write, "atexit")
+    threading.Thread(target=lambda: (threading.main_thread().join(), file.write("thread ")), daemon=False).start()
+    return file
+
+@sipherd.resource
+async def client():
+    yield journal()
+    await asyncio.sleep(0.01)
+    journal().write("closed ")
+
+@sipherd.task(timeout=200)
+async def record(seconds):
+    file = await client()
+    logging.info("sleeps for\\n%s", seconds)
+    await asyncio.sleep(float(seconds))
+    file.write("call ")
+
+async def background(seconds):
+    record(seconds)
+"""
+
+
+def test_reload_and_stop_lose_nothing_that_a_task_has_written(make_server):
+    server = create_server(make_server, POLICY + CLEAN_UP)
+    server.config_path.write_text(server.config_path.read_text().replace("grace_seconds = 5", "grace_seconds = 2"))
+    ask(server.start(), "background.0.5")
+    old_processes = [pid for pid, title in task_processes(server).items() if "task record" in title]
+    (server.directory / "policy.py").write_text(POLICY + CLEAN_UP + "VERSION = 2")
+    os.kill(server.pid, signal.SIGHUP)
+    wait_for(lambda: not any(map(is_alive, old_processes)) and ask(server, "version.open") == "2 True")
+    ask(server, "background.0.5"), ask(server, "background.100")
+    wait_for(lambda: 'logging.info logger=root message="sleeps for\\n100"' in server.log)
+    assert server.stop() == 0
+    journals = [gzip.decompress(path.read_bytes()) for path in server.directory.glob("journal-*")]
+    assert (journals, " error " in server.log) == ([b"call closed thread atexit"] * 2, False)

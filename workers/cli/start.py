@@ -106,11 +106,15 @@ def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
     poller.watch_fd(resources.log_output.pipe.reader, resources.log_output.forward_child_lines)
     poller.watch_fd(resources.readiness_pipe[0])
     system = RealSystemCalls(poller)
-    TaskManagerLauncher(resources, system, poller).watch_requests()
+    tasks = TaskManagerLauncher(resources, system, poller)
+    tasks.watch_requests()
     gc.freeze()  # exclude existing objects from GC, so children keep sharing their pages
     gc.enable()
     priority.raise_priority()
-    return Supervisor(children, resources, system).run()
+    supervisor = Supervisor(children, resources, system)
+    status = supervisor.run()
+    tasks.wait_for_exit(supervisor.lifecycle_state.stage_deadline or 0.0)
+    return status
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: UpgradeState) -> int:

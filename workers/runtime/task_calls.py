@@ -12,6 +12,8 @@ from proxy.core.policy_errors import PolicyErrorCounter, policy_error_location, 
 from proxy.features.tasks.plain_data import PlainDataCodec
 from proxy.features.tasks.task import is_async_function
 from proxy.limits.bounds import MAX_TASK_DATA_BYTES
+from workers.runtime.task_resources import collect_resources
+from workers.settings.policy_script import RoutingScript
 
 _MAX_ERROR_CHARACTERS: Final = 500
 
@@ -54,3 +56,13 @@ def start_nested_call(function: Callable[..., Any], args: tuple[Any, ...], kwarg
     return asyncio.ensure_future(
         function(*args, **kwargs) if is_async else asyncio.to_thread(function, *args, **kwargs), loop=loop
     )
+
+
+async def close_resources(script: RoutingScript, log: EventLog) -> None:
+    """Close a policy's open resources, the last one first, because it may use the earlier ones."""
+    resources = collect_resources((script.namespace, *script.local_modules.values()))
+    for resource in sorted(resources, key=lambda each: -each.opened_at):
+        if resource.holder is not None and resource.holder.cancel():
+            (outcome,) = await asyncio.gather(resource.holder, return_exceptions=True)
+            if isinstance(outcome, Exception):
+                log.error("cannot close resource", at=policy_error_location(outcome), error=repr(outcome))

@@ -7,6 +7,7 @@ frame then carries a batch of messages. Both ends always run the same program ve
 from __future__ import annotations
 
 import marshal
+import mmap
 import os
 import pickle
 import socket
@@ -53,6 +54,7 @@ class TaskManagerContext:
     create_log: Callable[[str], Log]
     fork: Callable[[Callable[[], int]], int]
     statistics: TaskStatistics
+    stop_flag: mmap.mmap  # one byte, which is set when a stopping server waits for calls no longer
 
 
 class TaskChannel:

@@ -9,12 +9,14 @@ import ast
 import inspect
 import time
 from collections.abc import Iterator
+from functools import cache
 from typing import Final
 
 from proxy.features.tasks.task import Task
 from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_modules import SIPHERD_PACKAGES, defining_module_name
 
+_CACHED_FUNCTION_TYPE: Final = type(cache(len))
 _TASK_HINT: Final = "move it into a function with @sipherd.task"
 _BLOCKING_HTTP_LINT_HINT: Final = f"write `await request.http_get(...)`, or {_TASK_HINT}"
 _BLOCKING_SQL_LINT_HINT: Final = f"write `await request.sql_query(...)`, or {_TASK_HINT}"
@@ -79,6 +81,7 @@ def _blocking_function_hint(callee: object) -> str:
 
 def task_warnings(analysis: ScriptAnalysis) -> Iterator[str]:
     """Yield a warning for each library call in a worker that probably needs a task, and each request passed to one."""
+    yield from _cached_coroutine_warnings(analysis)
     for call in analysis.call_nodes:
         if analysis.enclosing_function(call) not in analysis.functions_in_workers:
             continue
@@ -90,6 +93,17 @@ def task_warnings(analysis: ScriptAnalysis) -> Iterator[str]:
             problem = f"blocks the worker or needs asyncio, which handlers do not have: {_TASK_HINT}"
         if problem:
             yield f"{analysis.source_file_of_node(call).path}:{call.lineno}: {ast.unparse(call.func)}() {problem}"
+
+
+def _cached_coroutine_warnings(analysis: ScriptAnalysis) -> Iterator[str]:
+    for source in analysis.sources:
+        for name, value in source.namespace.items():
+            if isinstance(value, _CACHED_FUNCTION_TYPE) and inspect.iscoroutinefunction(value.__wrapped__):
+                code = value.__wrapped__.__code__
+                yield (
+                    f"{code.co_filename}:{code.co_firstlineno}: {name}() fails at its second call, because a cached "
+                    "coroutine can be awaited only once: use @sipherd.resource"
+                )
 
 
 def _does_io(analysis: ScriptAnalysis, call: ast.Call) -> bool:

@@ -58,6 +58,12 @@ class TaskExecutor:
         """True if no call is within its time limit."""
         return not self._running
 
+    def cancel_calls(self) -> bool:
+        """Cancel all calls; return True if one is still running in a thread."""
+        calls = [call for _, call in (*self._running.values(), *self._cancelled)]
+        self._running.clear()
+        return bool([call for call in calls if not call.cancel() and not call.done()])
+
     def start_calls(self, channel: TaskChannel, messages: list[Message]) -> None:
         """Start a worker's calls, except those that have timed out in the queue."""
         now = self._loop.time()

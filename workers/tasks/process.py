@@ -22,7 +22,8 @@ from workers.runtime.child import BOOT_DEADLINE_S, set_process_title
 from workers.runtime.task_channel import TaskManagerContext, TaskSpec, open_descriptor_queue, receive_connection_request
 from workers.settings.policy_importer import add_library_directory
 from workers.system.descriptors import raise_open_file_limit
-from workers.tasks.server import DUMP_STACK_SIGNAL, run_task_process
+from workers.tasks.server import DUMP_STACK_SIGNAL, HEARTBEAT_EXITING, run_task_process
+from workers.tasks.shutdown import MAX_SHUTDOWN_S
 
 _CHECK_INTERVAL_S: Final = 0.25
 _BLOCKED_LOOP_GRACE_S: Final = 1.0  # beyond the task's timeout, by which all calls in progress have failed
@@ -62,14 +63,15 @@ class TaskManager:
         """Run until there has been no child for a while."""
         poller = select.poll()
         poller.register(self._requests, select.POLLIN)
-        checked_at, idle_s = time.monotonic(), 0.0
-        while self._children or idle_s < _IDLE_EXIT_S:
+        checked_at, idle_s, has_workers = time.monotonic(), 0.0, True
+        while self._children or (has_workers and idle_s < _IDLE_EXIT_S):
             if poller.poll(1_000 * _CHECK_INTERVAL_S):
                 idle_s = 0.0
                 try:
                     self._on_request()
                 except EOFError:
                     poller.unregister(self._requests)
+                    has_workers = False
                 except OSError as error:
                     self._log.error("cannot start task process", reason=error)
             if time.monotonic() - checked_at >= _CHECK_INTERVAL_S:
@@ -126,8 +128,8 @@ class TaskManager:
         if child.is_hung:
             os.kill(pid, signal.SIGKILL)
         elif child.heartbeat[0]:
-            child.heartbeat[0] = 0
-            child.seconds_left = child.spec.timeout_s + _BLOCKED_LOOP_GRACE_S
+            is_exiting, child.heartbeat[0] = child.heartbeat[0] == HEARTBEAT_EXITING, 0
+            child.seconds_left = MAX_SHUTDOWN_S if is_exiting else child.spec.timeout_s + _BLOCKED_LOOP_GRACE_S
         elif child.seconds_left <= 0:
             child.is_hung = True
             remedy = "write a task that blocks as `def`, not `async def`"

@@ -23,13 +23,16 @@ from proxy.features.tasks.task import bind_task
 from proxy.shm.task_statistics import TaskStatisticsRow
 from workers.runtime.child import ExitCode, set_process_title
 from workers.runtime.logs import Log
+from workers.runtime.python_logging import redirect_python_logging
 from workers.runtime.task_calls import start_nested_call
 from workers.runtime.task_channel import READY, RETIRING, Message, TaskChannel, TaskManagerContext, TaskSpec
 from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import memory, priority
 from workers.tasks.executor import TaskExecutor
+from workers.tasks.shutdown import shut_down
 
 DUMP_STACK_SIGNAL: Final = signal.SIGVTALRM
+HEARTBEAT_EXITING: Final = 2
 _TICK_S: Final = 0.2
 _THREAD_STACK_MB: Final = 8
 _YOUNG_GC_THRESHOLD: Final = 20_000  # Python's default would scan every call that is in progress
@@ -51,6 +54,7 @@ def run_task_process(
     except ConfigError as error:
         log.error("cannot start", reason=error)
         return ExitCode.CONFIG_ERROR
+    redirect_python_logging(script, log)
     module = ModuleType(str(script.namespace["__name__"]))
     vars(module).update(script.namespace)
     sys.modules[module.__name__] = module  # where libraries such as pickle look for the policy's classes
@@ -58,8 +62,10 @@ def run_task_process(
         bind_task(task, partial(start_nested_call, task.function))
     server = TaskServer(loop, spec, script, queue, log, context.statistics.claim_row(spec.name))
     server.add_connection(connection)
-    server.tick(heartbeat)
+    server.tick(heartbeat, context.stop_flag)
     loop.run_forever()
+    heartbeat[0] = HEARTBEAT_EXITING
+    shut_down(loop, script, log, has_stuck_calls=server.close())
     return ExitCode.OK
 
 
@@ -111,17 +117,30 @@ class TaskServer:
         self._loop.add_reader(channel.fd, self._on_readable, channel)
         self._send(channel, [READY])
 
-    def tick(self, heartbeat: mmap.mmap) -> None:
+    def tick(self, heartbeat: mmap.mmap, stop_flag: mmap.mmap) -> None:
         """Show that the loop is running, end overdue calls, and retire or exit when it is time."""
         heartbeat[0] = 1
-        self._loop.call_later(_TICK_S, self.tick, heartbeat)
+        next_tick = self._loop.call_later(_TICK_S, self.tick, heartbeat, stop_flag)
         self._executor.expire_calls()
-        if not self._channels and self._executor.is_idle:
+        if stop_flag[0] or (not self._channels and self._executor.is_idle):
+            next_tick.cancel()
             self._loop.stop()
         elif _peak_memory_bytes() > self._memory_limit:
             self._retire("it has grown by more than [tasks] memory_mb")
         elif self._executor.defect:
             self._retire(self._executor.defect)
+
+    def close(self) -> bool:
+        """Stop serving, and cancel the remaining calls; return True if one is still running in a thread."""
+        for channel in [*self._channels]:
+            self._close_channel(channel)
+        if not self._is_retiring:
+            self._close_queue()
+        return self._executor.cancel_calls()
+
+    def _close_queue(self) -> None:
+        self._loop.remove_reader(self._queue)
+        self._queue.close()
 
     def _retire(self, reason: str) -> None:
         """Tell the workers to request a new process, and keep serving them until it is ready."""
@@ -130,8 +149,7 @@ class TaskServer:
         self._is_retiring = True
         self._log.warning("replacing task process", task=self._spec.name, reason=reason)
         self._statistics.record_restart()
-        self._loop.remove_reader(self._queue)
-        self._queue.close()
+        self._close_queue()
         for channel in self._channels:
             self._send(channel, [RETIRING])
 
@@ -149,7 +167,10 @@ class TaskServer:
         messages = channel.receive()
         if messages is not None:
             self._executor.start_calls(channel, messages)
-            return
+        else:
+            self._close_channel(channel)
+
+    def _close_channel(self, channel: TaskChannel) -> None:
         self._channels.remove(channel)
         self._loop.remove_reader(channel.fd)
         self._loop.remove_writer(channel.fd)

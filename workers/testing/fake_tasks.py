@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
+import os
 import threading
-import weakref
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
-from functools import cached_property, partial
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future, wait
+from functools import cache, partial
 from typing import Any
 
-from proxy.core.context import WorkerContext
+from proxy.core.context import EventLog, WorkerContext
 from proxy.features.tasks.client import TaskCall, TaskClient, describe_timeout
 from proxy.features.tasks.task import TaskError, bind_task, is_async_function
 from proxy.shm.task_statistics import TaskStatistics
-from workers.runtime.task_calls import OutcomeEncoder, start_nested_call
+from workers.runtime.task_calls import OutcomeEncoder, close_resources, start_nested_call
 from workers.settings.policy_script import RoutingScript
+
+_BLOCKED_AFTER_S = 1.0
+_CLOSE_TIMEOUT_S = 3.0
 
 
 class FakeTasks:
@@ -27,6 +31,7 @@ class FakeTasks:
     def __init__(self, worker: WorkerContext, script: RoutingScript) -> None:
         self.calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
         self._functions = {name: task.function for name, task in script.tasks.items()}
+        self._script, self._log = script, worker.log
         self._test_thread = threading.current_thread()
         for name, task in script.tasks.items():
             statistics = TaskStatistics.create(None, 1).claim_row(name)
@@ -37,14 +42,6 @@ class FakeTasks:
         if name not in self._functions:
             raise KeyError(f"the policy has no task {name!r}, only {sorted(self._functions)}")
         self._functions[name] = stand_in
-
-    @cached_property
-    def _loop(self) -> asyncio.AbstractEventLoop:
-        """The asyncio loop of the tasks. It has its own thread, because the test may run in another loop."""
-        loop = asyncio.new_event_loop()
-        threading.Thread(target=_run_loop, args=(loop,), daemon=True).start()
-        weakref.finalize(self, loop.call_soon_threadsafe, loop.stop)
-        return loop
 
     def _start(self, client: TaskClient, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Awaitable[Any]:
         self.calls.append((client.name, args, kwargs))
@@ -66,7 +63,8 @@ class FakeTasks:
             reason, data = (
                 encoder.encode_error(error) if has_raised else ("timeout", describe_timeout(client.timeout_s))
             )
-            future.cancel()
+            if future.cancel():
+                _get_shared_loop(os.getpid()).replace_if_blocked()
         if reason:
             call.fail(reason, data)
         else:
@@ -75,7 +73,7 @@ class FakeTasks:
     def _submit(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[Any]:
         bound = partial(function, *args, **kwargs)
         if is_async_function(function):
-            return asyncio.run_coroutine_threadsafe(_await_call(bound), self._loop)
+            return _get_shared_loop(os.getpid()).submit(_await_call(bound), self._script, self._log)
         future: Future[Any] = Future()
         future.set_running_or_notify_cancel()
         # Not in a pool: Python would wait at its exit for a call that hangs.
@@ -83,9 +81,42 @@ class FakeTasks:
         return future
 
 
-def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    with asyncio.Runner(loop_factory=lambda: loop):
-        loop.run_forever()
+class _SharedLoop:
+    """The asyncio loop of all kits, because a client in an imported module stays bound to its first loop.
+
+    It has its own thread, because the test may run in another loop.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._user: tuple[RoutingScript, EventLog] | None = None
+        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+        atexit.register(self._close_resources)
+
+    def submit(self, call: Coroutine[Any, Any, Any], script: RoutingScript, log: EventLog) -> Future[Any]:
+        """Start a call of a policy's task. The previous policy's resources are closed, so that none pile up."""
+        if self._user is not None and self._user[0] is not script:
+            self._close_resources()
+        self._user = script, log
+        return asyncio.run_coroutine_threadsafe(call, self._loop)
+
+    def replace_if_blocked(self) -> None:
+        """Give later calls a new loop if a task blocks this one, as the server replaces the task's process."""
+        if not self._run(asyncio.sleep(0), _BLOCKED_AFTER_S):
+            self._user = None
+            _get_shared_loop.cache_clear()
+
+    def _close_resources(self) -> None:
+        if self._user is not None:
+            self._run(close_resources(*self._user), _CLOSE_TIMEOUT_S)
+
+    def _run(self, call: Coroutine[Any, Any, None], timeout_s: float) -> bool:
+        return bool(wait([asyncio.run_coroutine_threadsafe(call, self._loop)], timeout_s).done)
+
+
+@cache
+def _get_shared_loop(_pid: int) -> _SharedLoop:  # a forked test lacks its parent's thread
+    return _SharedLoop()
 
 
 async def _await_call(function: Callable[[], Any]) -> Any:

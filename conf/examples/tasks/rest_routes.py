@@ -5,8 +5,8 @@
 For a plain GET or POST, `request.http_get(url, headers=...)` does the same without a library.
 """
 
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
 import aiohttp
@@ -25,17 +25,19 @@ class Route:
     carrier: str
 
 
-@cache
-def session() -> aiohttp.ClientSession:
-    """Create the connection pool on first use, because aiohttp needs a running asyncio loop."""
+@sipherd.resource
+async def session() -> AsyncIterator[aiohttp.ClientSession]:
+    """Open the connection pool on first use, and close it at a reload or stop."""
     headers = {"Authorization": f"Bearer {TOKEN_FILE.read_text().strip()}"}
-    return aiohttp.ClientSession(SERVICE_URL, headers=headers, raise_for_status=True)
+    async with aiohttp.ClientSession(SERVICE_URL, headers=headers, raise_for_status=True) as client:
+        yield client
 
 
 @sipherd.task(timeout=1)
 async def find_route(account: str, number: str) -> Route:
     """Ask the service about a call."""
-    async with session().get("/route", params={"account": account, "number": number}) as response:
+    client = await session()
+    async with client.get("/route", params={"account": account, "number": number}) as response:
         decision = await response.json()
     return Route(decision["allowed"] is True, decision.get("carrier", "carriers"))
 

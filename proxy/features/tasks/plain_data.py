@@ -14,6 +14,8 @@ from enum import Enum
 from functools import reduce
 from typing import Any, Final
 
+from proxy.features.tasks.standard_values import reduce_to_standard_type
+
 # marshal is several times faster, but would silently turn any buffer, such as a NumPy number, into bytes.
 _MARSHALLED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _PLAIN_BASES: Final = (Enum, tuple, list, dict, set, frozenset, str, bytes, int, float)
@@ -79,6 +81,8 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
+        if not (isinstance(value, Enum) or is_dataclass(kind)) and (reduced := reduce_to_standard_type(value)):
+            return reduced
         is_plain = isinstance(value, _PLAIN_BASES) or is_dataclass(kind) or kind.__module__ in _VALUE_MODULES
         if is_plain or isinstance(value, type) or kind.__name__ in _CONSTRUCTOR_TYPE_NAMES:
             return NotImplemented

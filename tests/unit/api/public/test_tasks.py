@@ -113,7 +113,7 @@ def test_stand_in_simulates_a_failure(tmp_path: Path) -> None:
 
 
 def test_manual_shows_the_shipped_example_and_a_passing_test(monkeypatch: pytest.MonkeyPatch) -> None:
-    policy, test = re.findall(r"^```py\w*\n(.*?)^```", (ROOT / "docs/tasks.md").read_text(), re.M | re.S)
+    policy, *_, test = re.findall(r"^```py\w*\n(.*?)^```", (ROOT / "docs/tasks.md").read_text(), re.M | re.S)
     assert policy == (EXAMPLES / "redis_routes.py").read_text()
     monkeypatch.chdir(EXAMPLES)
     exec(test, {"PolicyKit": PolicyKit})

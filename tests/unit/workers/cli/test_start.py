@@ -98,7 +98,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, is_re
         os.write(resources.readiness_pipe[1], bytes(4))
         signal.alarm(60)
         system.wait(None, events)  # a child's readiness report wakes it
-        return SimpleNamespace(run=lambda: 7)
+        return SimpleNamespace(lifecycle_state=SimpleNamespace(stage_deadline=None), run=lambda: 7)
 
     def take_over() -> None:
         start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")

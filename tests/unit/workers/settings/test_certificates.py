@@ -238,6 +238,8 @@ def test_new_ban_closes_connections_as_another_ban_expires(context):
             )
             now_ms = int(1_000 * server.loop.now)
             context.tables.flood_sources.insert_and_ban(parse_source_key(host), now_ms + 9_000, now_ms)
+            server.now += 1.5
+            server.run_iterations(1)
             process.enforce_bans()
             assert bool(server.loop.connections) == (host == "127.0.0.2")
 
