@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from workers.settings.declaration import RELOADABLE
-from workers.settings.node_secret import is_legacy_secret
+from workers.settings.node_secret import find_secret_in_use, is_legacy_secret
 from workers.settings.sections import Config
 from workers.settings.value_types import SettingsSection
 
@@ -30,6 +30,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         section: getattr(config, section).model_dump(mode="json", exclude=reloadable)
         for section, reloadable in RELOADABLE_SETTINGS.items()
     }
+    values["node"]["secret"] = find_secret_in_use(config.node)
     # with flood protection enabled, its files exist regardless of wrong_passwords
     if not config.flood.enabled:
         values["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0

@@ -83,6 +83,7 @@ def test_upgrade_keeps_the_key_of_an_unresolved_secret(tmp_path):
     assert restart_required_errors(restart_only_settings(load("x" * 32)), config)
     keep_legacy_secret(config.node, reference)
     assert load_or_create_node_secret(config) == old_key
+    assert not restart_required_errors(restart_only_settings(config), released), "a rollback keeps it too"
     assert all("easy to guess" in next(guessable_secret_warnings(each.node)) for each in (released, config))
     discard_legacy_secret(config.node), keep_legacy_secret(config.node, config.node.secret)
     assert (load_or_create_node_secret(config), [*guessable_secret_warnings(config.node)]) == (new_key, [])
