@@ -84,6 +84,7 @@ nav:
       - Running sipherd: operate.md
       - Upgrades and rollback: upgrade.md
       - Backup, restore and file rotation: backup.md
+      - Management access and audit log: management.md
       - Monitoring: monitoring.md
       - Troubleshooting: trouble.md
       - SIP tracing: tracing.md

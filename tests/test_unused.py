@@ -29,9 +29,6 @@ USED_ELSEWHERE = {
     "references that only keep an object alive": {
         "_reference_keeping_policy_loaded",
     },
-    "converted policies are compiled to call them": {
-        "_add_above_received",
-    },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },

@@ -254,6 +254,7 @@ SHARED = "shmem:real_used_size shmem:total_size shmem:max_used_size"
 PRIVATE = "pkmem:0-fragments pkmem:0-used_size pkmem:0-total_size"
 # The parameters of each command, in an order in which the commands can run.
 PARAMETERS = {
+    "audit_note": "maintenance",
     "auth_show": "alice x.example",
     "get_statistics": "all",
     "reset_statistics": "core:",

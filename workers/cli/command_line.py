@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from proxy.errors import ConfigError, SipherdError
 from workers.cli import quick_commands
 from workers.cli.quick_commands import DEFAULT_CONFIG_PATH
+from workers.control.subcommand_audit import AUDITED_SUBCOMMANDS, run_audited
 from workers.settings.text_files import read_text
 from workers.settings.toml_file import runtime_dir
 
@@ -117,6 +118,8 @@ def run_command(argv: list[str]) -> int | None:
         return _EXIT_USAGE
     elif extra_args:
         parser.error(f"unknown arguments: {' '.join(extra_args)}")
+    if parser.prog.removeprefix("sipherd ") in AUDITED_SUBCOMMANDS:
+        return run_audited(lambda: handler(**values), argv, values["config"])
     return handler(**values)
 
 

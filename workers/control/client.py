@@ -10,6 +10,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -74,6 +75,12 @@ def send_command(
         raise SipherdError("the server closed the connection before the response was complete.")
     response: dict[str, Any] = json.loads(line)
     return response
+
+
+def send_notification(directory: Path, method: str, params: list[Any]) -> None:
+    """Send a JSON-RPC notification if a server accepts it at once. Do not wait for its execution."""
+    with suppress(OSError, SipherdError), _connect(directory, time.monotonic()) as server:
+        server.send(json.dumps({"jsonrpc": "2.0", "method": method, "params": params}).encode() + b"\n")
 
 
 def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socket.socket:

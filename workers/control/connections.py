@@ -13,9 +13,12 @@ import os
 import socket
 from collections.abc import Callable, Coroutine
 from mmap import mmap
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from workers.runtime.logs import Log
+
+if TYPE_CHECKING:
+    from workers.control.https import TlsSession
 
 READ_CHUNK_BYTES: Final = 65_536
 
@@ -31,6 +34,8 @@ class BufferedSocketStream:
         connection.setblocking(False)
         self.connection = connection
         self.peer_ip = _peer_host(connection)
+        self.tls: TlsSession | None = None
+        self.has_received_data = False
         self._buffer = bytearray()
         self._loop = asyncio.get_running_loop()
 
@@ -44,7 +49,7 @@ class BufferedSocketStream:
             if len(self._buffer) > limit:
                 raise ReadLimitExceeded
             searched = max(0, len(self._buffer) - len(delimiter) + 1)
-            chunk = await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
+            chunk = await self._receive()
             if not chunk:
                 return self._pop_buffered_bytes(len(self._buffer))
             self._buffer += chunk
@@ -61,11 +66,16 @@ class BufferedSocketStream:
         """Return the next available bytes, or b"" if the peer has closed the connection."""
         if self._buffer:
             return self._pop_buffered_bytes(len(self._buffer))
-        return await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
+        return await self._receive()
+
+    async def _receive(self) -> bytes:
+        data = await (self.tls.receive() if self.tls else self._loop.sock_recv(self.connection, READ_CHUNK_BYTES))
+        self.has_received_data = True
+        return data
 
     async def send(self, data: bytes | mmap) -> None:
         """Send all of `data`, waiting while the peer is slow to read."""
-        await self._loop.sock_sendall(self.connection, data)
+        await (self.tls.send(data) if self.tls else self._loop.sock_sendall(self.connection, data))
 
     def shutdown_read(self) -> None:
         """Shut down the read side.

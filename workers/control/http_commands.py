@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import hmac
 from collections.abc import Awaitable, Callable
 from functools import partial
 from http import HTTPStatus
@@ -21,6 +20,7 @@ import h11
 
 from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
 from workers.control.commands import CommandRegistry
+from workers.control.connections import BufferedSocketStream
 from workers.control.health import collect_health_check_inputs, evaluate_current_health
 from workers.control.http_endpoint import (
     BASIC_CHALLENGE,
@@ -33,13 +33,15 @@ from workers.control.http_endpoint import (
     own_host_names,
     request_path,
 )
+from workers.control.https import HttpsCertificate, TlsSession
 from workers.control.markup import SCRIPT, STYLESHEET
+from workers.control.operators import Operator, find_account_by_password
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 
 # the request handler that also serves `sipherd ctl`
-RpcHandler = Callable[[bytes], Awaitable[CommandResponseBody]]
+RpcHandler = Callable[[bytes, Operator], Awaitable[CommandResponseBody]]
 _OPENSIPS_MI_URL_PATHS: Final = {b"/mi", b"/mi/"}
 _STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
@@ -80,11 +82,14 @@ class HttpCommandEndpoint(HttpEndpoint):
         super().__init__(address, process_context.log)
         self._process_context = process_context
         self._json_rpc_handler, self._commands, self._forked_process_runner = run, commands, forks
-        settings = process_context.config.control
-        self._expected_authorization = b""
-        if settings.password:
-            credentials = f"{settings.username}:{settings.password}".encode()
-            self._expected_authorization = b"Basic " + base64.b64encode(credentials)
+        self._certificate = HttpsCertificate(process_context.log)
+
+    async def handle_connection(self, stream: BufferedSocketStream) -> None:
+        """Serve one request, by HTTPS if there is a certificate."""
+        settings = self._process_context.config.control
+        if settings.certificate is not None:
+            stream.tls = TlsSession(stream.connection, self._certificate.get_context(settings.tls))
+        await super().handle_connection(stream)
 
     def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Reject requests with a wrong path, method or credentials, and cross-site requests."""
@@ -97,11 +102,20 @@ class HttpCommandEndpoint(HttpEndpoint):
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
         elif b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN)
-        authorization = headers.get(b"authorization", b"")
-        if self._expected_authorization and not authorization:
+        self._identify_by_password(request)
+
+    def _identify_by_password(self, request: h11.Request, source: str = "") -> Operator:
+        """Return the sender of a request for `/mi` or the status page, or raise a 401."""
+        settings, authorization = self._process_context.config.control, dict(request.headers).get(b"authorization")
+        interface = "page" if request_path(request) == _STATUS_PAGE_PATH else "mi"
+        if not settings.needs_password:
+            return Operator("anonymous", source, interface)
+        if not authorization:
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=BASIC_CHALLENGE)
-        if self._expected_authorization and not hmac.compare_digest(authorization, self._expected_authorization):
+        account = find_account_by_password(settings.all_accounts, authorization)
+        if account is None:
             raise HttpWrongPassword(_basic_auth_username(authorization))
+        return Operator(account.name, source, interface, account.access == "full")
 
     def _check_browser_request(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
@@ -114,43 +128,48 @@ class HttpCommandEndpoint(HttpEndpoint):
         if not host or headers.get(b"origin", b"").partition(b"://")[2] != host:
             raise HttpRejection(HTTPStatus.FORBIDDEN, "Changes are accepted only from this server's own status page.")
 
-    async def handle_request(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpResponse:
+    async def respond(self, request: h11.Request, body: bytes, source: str) -> HttpResponse:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
-        if path == _STATUS_PAGE_PATH:
+        operator, is_post = self._identify_by_password(request, source), request.method == b"POST"
+        if request_path(request) == _STATUS_PAGE_PATH:
+            form = body if is_post else request.target.partition(b"?")[2]
             try:
-                pairs = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=_MAX_FORM_FIELDS)
+                pairs = parse_qsl(form.decode("utf-8", "replace"), True, max_num_fields=_MAX_FORM_FIELDS)
             except ValueError:
                 raise HttpRejection(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
             try:
-                return await self._serve_status_page(dict(pairs), method not in READ_ONLY_HTTP_METHODS)
+                return await self._serve_status_page(dict(pairs), is_post, operator)
             except (OSError, TimeoutError) as error:
                 reason = f"The status page is unavailable: {str(error) or 'timed out'}."
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
-        if response := await self._json_rpc_handler(body):
+        if response := await self._json_rpc_handler(body, operator):
             return HttpResponse(HTTPStatus.OK, response, JSON_CONTENT_TYPE)
         return HttpResponse(HTTPStatus.ACCEPTED, b"")
 
-    async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpResponse:
+    async def _serve_status_page(self, fields: dict[str, str], is_post: bool, operator: Operator) -> HttpResponse:
         commands, run_in_fork = self._commands, self._forked_process_runner.run_in_child_process
         if is_post:
-            outcome = bytes(await run_in_fork(partial(run_button_action, commands, fields)))
+            outcome = bytes(await run_in_fork(partial(run_button_action, partial(commands.call_as, operator), fields)))
             if not outcome.startswith(_STATUS_PAGE_PATH):
-                raise HttpRejection(HTTPStatus.CONFLICT, outcome.decode())
+                raise HttpRejection(
+                    HTTPStatus.CONFLICT if operator.may_change else HTTPStatus.FORBIDDEN, outcome.decode()
+                )
             return HttpResponse(HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),))
         health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
 
         def render() -> bytes:
-            return StatusPage(self._process_context, commands, health).render(fields)
+            return StatusPage(self._process_context, commands, health, operator.may_change).render(fields)
 
         return HttpResponse(HTTPStatus.OK, await run_in_fork(render), _HTML_CONTENT_TYPE, _SECURITY_HEADERS)
 
 
 def _basic_auth_username(authorization: bytes) -> str:
     """Return the username from a Basic Authorization header, or "" if it is malformed."""
+    scheme, _, credentials = authorization.partition(b" ")
     try:
-        decoded = base64.b64decode(authorization.partition(b" ")[2])
+        decoded = base64.b64decode(credentials) if scheme.lower() == b"basic" else b""  # a token must not be logged
     except ValueError:
         return ""
     return decoded.partition(b":")[0].decode("utf-8", "replace")

@@ -11,8 +11,8 @@ import re
 import socket
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -20,7 +20,7 @@ import h11
 
 from proxy.limits.source_keys import parse_source_key
 from workers.control.child_processes import CommandResponseBody
-from workers.control.connections import BufferedSocketStream, ServerWithConnectionLimit
+from workers.control.connections import READ_CHUNK_BYTES, BufferedSocketStream, ServerWithConnectionLimit
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -83,8 +83,6 @@ class HttpResponse(NamedTuple):
     body: CommandResponseBody
     content_type: str = _TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
-    # the client may still be sending a body, which is discarded
-    must_discard_request_body: bool = False
 
 
 class HttpRejection(Exception):
@@ -143,15 +141,13 @@ class HttpEndpoint(ABC):
     def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Raise `HttpRejection` if this endpoint does not accept the request."""
 
-    @abstractmethod
-    async def handle_request(self, path: bytes, body: bytes, method: bytes) -> HttpResponse:
-        """Return the response to a complete request. For a GET, `body` is the query string."""
+    async def handle_request(self, path: bytes) -> HttpResponse:
+        """Return the response for a path, if it depends on nothing else."""
+        raise NotImplementedError
 
-    async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
-        """Pass a complete request to `handle_request`. Override this to read its headers."""
-        if request.method in READ_ONLY_HTTP_METHODS:
-            body = request.target.partition(b"?")[2]
-        return await self.handle_request(request_path(request), body, request.method)
+    async def respond(self, request: h11.Request, body: bytes, source: str) -> HttpResponse:
+        """Return the response to a complete request from the IP address `source`. Override this or `handle_request`."""
+        return await self.handle_request(request_path(request))
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return the response to a rejected request. Override this for another format."""
@@ -166,13 +162,15 @@ class HttpEndpoint(ABC):
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
         has_body, request = True, None
         try:
-            async with asyncio.timeout(REQUEST_READ_TIMEOUT_S):
+            async with _limit_read_time(stream):
                 request = await _read_request(stream, http)
                 has_body = request.method != b"HEAD"
                 self._throttle_and_check(request, stream)
+                if int(dict(request.headers).get(b"content-length", 0)) > MAX_BODY_BYTES:
+                    raise HttpRejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
                 body = await _read_body(stream, http)
             self.connections.mark_recently_used(stream)
-            response = await self.respond(request, body)
+            response = await self.respond(request, body, stream.peer_ip)
         except HttpRejection as error:
             response = error.response if request is None else self.rejection_response(request, error)
             if isinstance(error, HttpWrongPassword):
@@ -182,7 +180,9 @@ class HttpEndpoint(ABC):
         async with asyncio.timeout(self.response_timeout_s):
             for part in _serialize_response(http, response, has_body):
                 await stream.send(part)
-        if response.must_discard_request_body and http.their_state is h11.SEND_BODY:
+            if stream.tls:
+                await stream.tls.send_close_notify()
+        if _is_body_outstanding(http) and response.status != HTTPStatus.REQUEST_TIMEOUT:
             await _discard_rest_of_request(stream)
 
     def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
@@ -225,9 +225,21 @@ def _source_address_key(stream: BufferedSocketStream) -> int:
 def request_path(request: h11.Request) -> bytes:
     """Return a request's path, also if the target is an absolute URL (RFC 9112 §3.2.2)."""
     path = request.target.partition(b"?")[0]
-    if path.lower().startswith(b"http://"):
-        return b"/" + path[len(b"http://") :].partition(b"/")[2]
+    if path.lower().startswith((b"http://", b"https://")):
+        return b"/" + path.partition(b"://")[2].partition(b"/")[2]
     return path
+
+
+@asynccontextmanager
+async def _limit_read_time(stream: BufferedSocketStream) -> AsyncIterator[None]:
+    """Reject a stalled request with 408. An unused connection, such as a browser's spare one, just times out."""
+    try:
+        async with asyncio.timeout(REQUEST_READ_TIMEOUT_S):
+            yield
+    except TimeoutError:
+        if stream.has_received_data:
+            raise HttpRejection(HTTPStatus.REQUEST_TIMEOUT) from None
+        raise
 
 
 async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h11.Request:
@@ -276,6 +288,15 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
     return bytes(body)
 
 
+def _is_body_outstanding(http: h11.Connection) -> bool:
+    """Return True if the client may still be sending the body of its request."""
+    with suppress(h11.RemoteProtocolError):
+        for _ in range(MAX_BODY_CHUNKS):
+            if http.their_state is not h11.SEND_BODY or http.next_event() is h11.NEED_DATA:
+                break
+    return http.their_state is h11.SEND_BODY
+
+
 async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
     """Read and discard the rest of a rejected request until the client closes the connection.
 
@@ -285,7 +306,7 @@ async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
     with suppress(OSError):  # includes the timeout
         stream.connection.shutdown(socket.SHUT_WR)
         async with asyncio.timeout(_DISCARD_BODY_TIMEOUT_S):
-            while await stream.read():
+            while await asyncio.get_running_loop().sock_recv(stream.connection, READ_CHUNK_BYTES):
                 await asyncio.sleep(0)  # let other connections run
 
 

@@ -22,6 +22,7 @@ from workers.control.child_processes import CommandResponseBody, ForkedProcessRu
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
+from workers.control.operators import Operator, identify_local_operator
 from workers.runtime.child import ChildProcessContext
 from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
@@ -104,7 +105,7 @@ def _serve_http(
         from workers.control.http_commands import HttpCommandEndpoint
 
         kind = HttpCommandEndpoint
-        if process_context.config.control.api_token:
+        if process_context.config.control.api_tokens:
             from workers.control.api.endpoint import ApiEndpoint  # imports SQLAlchemy
 
             kind = ApiEndpoint
@@ -172,7 +173,7 @@ class JsonRpcServer:
 
     async def _handle_connection(self, stream: BufferedSocketStream) -> None:
         """Respond to request lines until the client disconnects or times out."""
-        line = b"\n"
+        line, operator = b"\n", identify_local_operator(stream.connection)
         while line.endswith(b"\n"):  # a final line without a newline is handled too
             await asyncio.sleep(0)  # let other connections run between pipelined requests
             try:
@@ -182,20 +183,32 @@ class JsonRpcServer:
                 await stream.send(_encode_line(_error_response(None, _INVALID_REQUEST, "Request too long")))
                 return
             self.connections.mark_recently_used(stream)
-            if response := await self.handle_request_line(line):
+            if response := await self.handle_request_line(line, operator):
                 async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
                     await stream.send(response)
 
-    async def handle_request_line(self, line: bytes) -> CommandResponseBody:
+    async def handle_request_line(self, line: bytes, operator: Operator) -> CommandResponseBody:
         """Return the response to a request line, or b"" for a notification or blank line."""
         if self._can_run_without_fork(line):
-            return self._execute_line(line)
+            return self._execute_line(line, operator)
         try:
-            return await self.child_process_runner.run_in_child_process(partial(self._execute_line, line))
+            return await self.child_process_runner.run_in_child_process(partial(self._execute_line, line, operator))
+        except asyncio.CancelledError:
+            self._audit_interruption(line, operator)
+            raise
         except (OSError, TimeoutError) as error:
+            self._audit_interruption(line, operator)
             reason = str(error) or "timed out"
             self._log.error("command failed", asked=line[:_MAX_LOGGED_REQUEST_BYTES], error=reason)
             return _encode_line(_error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}"))
+
+    def _audit_interruption(self, line: bytes, operator: Operator) -> None:
+        """Log the changes that a killed fork may have made without logging them."""
+        with contextlib.suppress(orjson.JSONDecodeError):
+            parsed = orjson.loads(line)
+            for request in filter(_is_request, parsed[:MAX_BATCH_REQUESTS] if isinstance(parsed, list) else [parsed]):
+                if change := self.commands.describe_change(request["method"], request.get("params", {})):
+                    operator.audit(self._log, change[0], "unknown", change[1])
 
     def _can_run_without_fork(self, line: bytes) -> bool:
         """Return True if the JSON-RPC request in `line` is cheap enough to handle in the control
@@ -211,7 +224,7 @@ class JsonRpcServer:
             return not isinstance(request, list)
         return self.commands.can_run_without_subprocess(request["method"])
 
-    def _execute_line(self, line: bytes) -> bytes:
+    def _execute_line(self, line: bytes, operator: Operator) -> bytes:
         if not line.strip():
             return b""
         try:
@@ -220,7 +233,7 @@ class JsonRpcServer:
             self._log.warning("invalid JSON-RPC request", reason=str(error))
             return _encode_line(_error_response(None, _PARSE_ERROR, "Parse error"))
         if not isinstance(request, list):
-            return self._execute_request(request)
+            return self._execute_request(request, operator)
         if not request:
             return _encode_line(_error_response(None, _INVALID_REQUEST, "Invalid Request"))
         if len(request) > MAX_BATCH_REQUESTS:
@@ -234,18 +247,18 @@ class JsonRpcServer:
                 return _encode_line(
                     _error_response(None, SERVER_ERROR, "Response too long: send the requests separately")
                 )
-            if response := self._execute_request(item):
+            if response := self._execute_request(item, operator):
                 responses.append(response.rstrip())
                 size += len(response)
         return b"[" + b",".join(responses) + b"]\n" if responses else b""
 
-    def _execute_request(self, request: Any) -> bytes:
+    def _execute_request(self, request: Any, operator: Operator) -> bytes:
         """Run one JSON-RPC request and return its response, or b"" for a notification."""
         if not _is_request(request):
             return _encode_line(_error_response(None, _INVALID_REQUEST, "Invalid Request"))
         request_id = request.get("id")
         try:
-            result = self.commands.call(request["method"], request.get("params", {}))
+            result = self.commands.call_as(operator, request["method"], request.get("params", {}))
             response = _encode_line({"jsonrpc": "2.0", "result": result, "id": request_id})
         except CommandError as error:
             response = _encode_line(_error_response(request_id, error.code, str(error), error.advice))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
@@ -72,13 +72,17 @@ class StatusPage:
     """Renders the HTML status page for one HTTP request, from the server's current state."""
 
     def __init__(
-        self, process_context: ChildProcessContext, commands: CommandRegistry, health: HealthCheckResult
+        self,
+        process_context: ChildProcessContext,
+        commands: CommandRegistry,
+        health: HealthCheckResult,
+        may_change: bool = True,
     ) -> None:
         self._process_context = process_context
         self._management_commands = commands
         self._node_health = health
         # whether action buttons are shown
-        self._shows_action_buttons = process_context.config.control.changes
+        self._shows_action_buttons = process_context.config.control.changes and may_change
         self._history_commands = HistoryCommands(process_context)
         self._event_history = self._history_commands.open_event_history()
         self._explained_causes: set[bytes] = set()  # a page shows each remedy once
@@ -466,7 +470,7 @@ def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
     )
 
 
-def run_button_action(commands: CommandRegistry, fields: dict[str, str]) -> bytes:
+def run_button_action(call: Callable[[str, list[str]], object], fields: dict[str, str]) -> bytes:
     """Execute the POST of a status page button: end a call, or enable or disable a gateway.
 
     `fields` are the submitted form fields. Return the path to redirect to, which starts with "/",
@@ -474,9 +478,9 @@ def run_button_action(commands: CommandRegistry, fields: dict[str, str]) -> byte
     """
     try:
         if "end" in fields:
-            commands.call("dlg_end_dlg", [fields["end"]])
+            call("dlg_end_dlg", [fields["end"]])
         elif "gateway" in fields:
-            commands.call("dr_gw_status", [fields["gateway"], fields.get("to", "")])
+            call("dr_gw_status", [fields["gateway"], fields.get("to", "")])
     except CommandError as error:
         return str(error).encode()
     query = fields.get("q")

@@ -150,6 +150,10 @@ class Log:
         """Log at error level: failures."""
         self._emit("error", event, fields)
 
+    def audit(self, **fields: object) -> None:
+        """Log a management action. Neither the log level nor the rate limit applies."""
+        self._write_line("notice", "audit", fields, is_rate_limited=False)
+
     def on_asyncio_exception(self, _loop: object, context: dict[str, Any]) -> None:
         """Log an unhandled callback exception; used as the asyncio loop's exception handler."""
         self.error("callback failed", reason=repr(context.get("exception", context["message"])))
@@ -165,8 +169,8 @@ class Log:
         except (OSError, MemoryError):
             self.dropped_line_count += 1
 
-    def _write_line(self, level: str, event: str, fields: dict[str, object]) -> None:
-        suppressed = self._rate_limiter.admit_line(event, time.monotonic())
+    def _write_line(self, level: str, event: str, fields: dict[str, object], is_rate_limited: bool = True) -> None:
+        suppressed = self._rate_limiter.admit_line(event, time.monotonic()) if is_rate_limited else 0
         if suppressed < 0:
             return
         if suppressed:

@@ -423,3 +423,17 @@ def _set_ciphers_and_version(context: ssl.SSLContext, settings: TlsSettings) -> 
     except ssl.SSLError:
         raise CertificateError(f'ciphers "{settings.ciphers}" matches no cipher that OpenSSL supports.') from None
     context.minimum_version = _TLS_VERSIONS[settings.minimum_version]
+
+
+def stat_tls_files(settings: TlsSettings) -> tuple[tuple[int, ...], ...]:
+    """Return the mtime, mode and owner of each certificate and key file; () for an inaccessible one."""
+    paths = [path for pair in settings.certificate_pairs for path in (pair.certificate, pair.key) if path]
+    return tuple(map(_file_stat_signature, paths))
+
+
+def _file_stat_signature(path: Path) -> tuple[int, ...]:
+    try:
+        stat = path.stat()
+    except OSError:
+        return ()
+    return stat.st_mtime_ns, stat.st_mode, stat.st_uid, stat.st_gid

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from workers.settings.cluster_rules import find_cluster_config_warnings
-from workers.settings.exposure import open_server_warnings, private_address_warnings
+from workers.settings.exposure import management_warnings, open_server_warnings, private_address_warnings
 from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
@@ -22,13 +22,16 @@ from workers.settings.stir_warnings import find_stir_config_warnings
 if TYPE_CHECKING:
     from workers.settings.policy_script import RoutingScript
     from workers.settings.sections import Config
+    from workers.settings.streams import TlsSettings
 
 
 def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     """Yield the warnings about the settings and the files that they name, at the Unix time `now`."""
     yield from open_server_warnings(config)
     yield from private_address_warnings(config)
-    yield from _tls_certificate_warnings(config, now)
+    yield from management_warnings(config)
+    yield from _tls_certificate_warnings(config.tls, now)
+    yield from _tls_certificate_warnings(config.control.tls, now)
     yield from _ignored_policy_warnings(config)
     yield from find_likely_mistakes(config)
     yield from find_ineffective_settings(config)
@@ -77,12 +80,12 @@ def _ignored_policy_warnings(config: Config) -> Iterator[str]:
         yield f'{file} is ignored, and the bundled policy runs: set [routing] script = "{file.name}"'
 
 
-def _tls_certificate_warnings(config: Config, now: float) -> Iterator[str]:
-    if config.tls.certificate is None:
+def _tls_certificate_warnings(tls: TlsSettings, now: float) -> Iterator[str]:
+    if tls.certificate is None:
         return
     from workers.settings.certificates import CertificateError, TlsContexts  # imports ssl
 
     try:
-        yield from (f"the TLS certificate {text}" for text in TlsContexts(config.tls).validity_warnings(now))
+        yield from (f"the TLS certificate {text}" for text in TlsContexts(tls).validity_warnings(now))
     except CertificateError as error:
         yield f"the TLS certificate cannot be reloaded, and a restart would fail: {str(error).removesuffix('.')}"

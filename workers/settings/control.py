@@ -1,22 +1,47 @@
 """The `[control]` section: HTTP access to management commands, and the event history."""
 
 import ipaddress
-from typing import Annotated, Final, Self
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
+from workers.settings.streams import ReadableFile, TlsSettings
 from workers.settings.value_types import Endpoint, Secret, SettingsSection, SizeInBytes, WholeNumber, parse_endpoint
 
 _CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
+_HTTPS_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=2"
 
 
 def _parse_control_address(value: object) -> object:
     return parse_endpoint(value, _CONTROL_PORT)
 
 
+class ManagementAccount(SettingsSection):
+    """A person or program that uses the HTTP interfaces: `/mi` and the status page by password, the API by token."""
+
+    name: Annotated[StrictStr, Field(max_length=64)]
+    password: Annotated[Secret, Field(repr=False)] = ""
+    token: Annotated[Secret, Field(repr=False)] = ""
+    access: Literal["read-only", "full"] = "read-only"
+
+    @model_validator(mode="after")
+    def _check_credentials(self) -> Self:
+        if not self.name or ":" in self.name:
+            raise ValueError("needs a name without a colon")
+        if not (self.password or self.token):
+            raise ValueError(f"needs a password or a token for {self.name}")
+        _check_token("token", self.token)
+        return self
+
+
+def _check_token(setting: str, token: str) -> None:
+    if not all("!" <= character <= "~" for character in token):
+        raise ValueError(f"{setting} may only contain printable ASCII characters, and no spaces")
+
+
 class ControlSettings(SettingsSection):
-    """HTTP management interface (MI) and status page; see docs/operate.md#mi-over-http."""
+    """HTTP management interface (MI) and status page; see docs/management.md."""
 
     http: Annotated[
         Endpoint | None,
@@ -26,11 +51,30 @@ class ControlSettings(SettingsSection):
     ] = None
     """Listening address for management commands (`POST /mi`) and the status page."""
 
-    username: StrictStr = "sipherd"
+    certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"]), RELOADABLE] = None
+    """Certificate chain in PEM format. With it, the address `http` accepts only HTTPS."""
+
+    key: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/privkey.pem"]), RELOADABLE] = None
+    """Private key for `certificate`, unless that file contains it."""
+
+    accounts: Annotated[
+        tuple[ManagementAccount, ...],
+        SettingUnitAnnotation("account"),
+        Field(
+            max_length=256, examples=[[{"name": "support", "password": "file:support.password", "access": "read-only"}]]
+        ),
+        RELOADABLE,
+    ] = ()
+    """Named credentials. Each has a `password` for `/mi` and the status page, a `token` for the provisioning API, or
+    both. Its `access` is "read-only", which is the default, or "full".
+    """
+
+    username: Annotated[StrictStr, RELOADABLE] = "sipherd"
     """User name for HTTP Basic authentication."""
 
-    password: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_CONTROL_PASSWORD"])] = ""
-    """Password for HTTP Basic authentication, required on any address other than 127.0.0.1 and ::1.
+    password: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_CONTROL_PASSWORD"]), RELOADABLE] = ""
+    """Password for HTTP Basic authentication, with full access. Any address other than 127.0.0.1 and ::1 needs this
+    or `accounts`.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
@@ -40,8 +84,13 @@ class ControlSettings(SettingsSection):
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
+    token_closes_mi: Annotated[StrictBool, RELOADABLE] = False
+    """Close `/mi` and the status page if `api_token` is the only credential. Otherwise they are then open to all local
+    users, with a warning.
+    """
+
     changes: StrictBool = False
-    """Add buttons to the status page that end a call and disable or enable a gateway."""
+    """Add buttons to the status page that end a call and disable or enable a gateway. Read-only accounts get none."""
 
     ignored_warnings: Annotated[
         tuple[Annotated[StrictStr, Field(min_length=4)], ...],
@@ -62,15 +111,47 @@ class ControlSettings(SettingsSection):
     0: 640 bytes per AoR of `[location] capacity`, enough for about a day.
     """
 
+    @property
+    def all_accounts(self) -> list[ManagementAccount]:
+        """The `accounts`, after those that `api_token` and `password` define."""
+        implied = (
+            ManagementAccount.model_construct(name="api_token", token=self.api_token, access="full"),
+            ManagementAccount.model_construct(name=self.username, password=self.password, access="full"),
+        )
+        return [account for account in (*implied, *self.accounts) if account.password or account.token]
+
+    @property
+    def api_tokens(self) -> list[str]:
+        """All tokens of the provisioning API, which is off if there is none."""
+        return [account.token for account in self.all_accounts if account.token]
+
+    @property
+    def needs_password(self) -> bool:
+        """True if `/mi` and the status page reject anonymous requests."""
+        return bool(self.password or self.accounts or (self.api_token and self.token_closes_mi))
+
+    @property
+    def is_remote(self) -> bool:
+        """True if other hosts can reach the address `http`."""
+        return self.http is not None and not ipaddress.ip_address(self.http.host).is_loopback
+
+    @property
+    def tls(self) -> TlsSettings:
+        """The TLS settings of HTTPS."""
+        return TlsSettings.model_construct(certificate=self.certificate, key=self.key, ciphers=_HTTPS_CIPHERS)
+
     @model_validator(mode="after")
     def _check_credentials(self) -> Self:
-        is_open = self.http is not None and not ipaddress.ip_address(self.http.host).is_loopback
-        if is_open and not self.password:
+        if self.is_remote and not self.needs_password:
             raise ValueError("http needs a password on any address other than 127.0.0.1")
         if self.api_token and self.http is None:
             raise ValueError("api_token needs http, the address at which the API is served")
-        if not all("!" <= character <= "~" for character in self.api_token):
-            raise ValueError("api_token may only contain printable ASCII characters, and no spaces")
+        _check_token("api_token", self.api_token)
+        if self.key and not self.certificate:
+            raise ValueError("key needs certificate")
+        names = [account.name for account in self.all_accounts]
+        if self.accounts and (len(set(names)) < len(names) or len(set(self.api_tokens)) < len(self.api_tokens)):
+            raise ValueError("has two accounts with the same name or token")
         if ":" in self.username:
             raise ValueError("username may not contain a colon")
         return self

@@ -74,6 +74,7 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
     feature_flags: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
         ("control", "api_token"): bool(config.control.api_token),
+        ("control", "accounts"): any(account.token for account in config.control.accounts),
         ("dialog", "db_mode"): config.dialog.is_stored_in_database,
         ("cluster", "from_database"): config.cluster.from_database,
         ("cluster", "provisioned"): bool(config.cluster.provisioned),
@@ -96,16 +97,17 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
 
 
 def _check_tls(config: Config) -> Iterator[SettingProblem]:
-    """Yield the TLS errors in `[listen]` and `[tls]`."""
+    """Yield the TLS errors in `[listen]`, `[tls]` and `[control]`."""
     listen, tls = config.listen, config.tls
     for name in ("tls", "wss"):
         if getattr(listen, name) and tls.certificate is None:
             yield ("listen", name), f"[listen] {name} needs [tls] certificate and key"
             return
-    if tls.certificate is not None:
-        from workers.settings.certificates import TlsContexts  # import ssl only if TLS is used
+    for section, settings in (("tls", tls), ("control", config.control.tls)):
+        if settings.certificate is not None:
+            from workers.settings.certificates import TlsContexts  # import ssl only if TLS is used
 
-        try:
-            TlsContexts(tls)
-        except SipherdError as error:
-            yield ("tls", "certificate"), f"[tls] {str(error).removesuffix('.')}"
+            try:
+                TlsContexts(settings)
+            except SipherdError as error:
+                yield (section, "certificate"), f"[{section}] {str(error).removesuffix('.')}"

@@ -130,8 +130,8 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "log": {NOTHING: "level format file"},
     "metrics": {NOTHING: "listen counters"},
     "control": {
-        NOTHING: "http api_token history_hours ignored_warnings",
-        _sibling("http"): "username password changes",
+        NOTHING: "http api_token token_closes_mi history_hours ignored_warnings",
+        _sibling("http"): "certificate key accounts username password changes",
         _sibling("password"): "username",
         _sibling("history_hours"): "history_bytes",
     },

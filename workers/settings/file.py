@@ -120,7 +120,7 @@ def _format_error(error: ErrorDetails) -> str:
         message = _ERROR_MESSAGES[kind].format(**context)
     else:
         message = error["msg"]
-    if _contains_table(error["input"]) or {"secret", "url", "urls", "password", "api_token", "token"} & set(
+    if _contains_table(error["input"]) or {"secret", "url", "urls", "password", "api_token", "token", "accounts"} & set(
         error["loc"]
     ):
         return f"{name} {message}"

@@ -26,7 +26,13 @@ def unreadable_file_warnings(config: Config) -> list[str]:
         return []
     pairs = [file for pair in config.tls.certificate_pairs for file in (pair.certificate, pair.key) if file]
     ca_files = (config.tls.client_ca, config.tls.server_ca)
-    keys = (config.push.apple_key, config.push.google_account, config.cluster.key_file)
+    keys = (
+        config.push.apple_key,
+        config.push.google_account,
+        config.cluster.key_file,
+        config.control.certificate,
+        config.control.key,
+    )
     stir_files = config.stir.paths_by_setting.values()
     paths = [file for file in (*ca_files, *keys, *stir_files) if file]
     try:

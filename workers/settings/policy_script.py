@@ -59,8 +59,9 @@ class RoutingScript:
     def create_task_codec(self) -> PlainDataCodec:
         """Return the serializer for the arguments and results of this script's tasks."""
         from proxy.features.tasks.plain_data import PlainDataCodec  # not for the supervisor
+        from workers.system.standard_values import reduce_to_standard_type
 
-        return PlainDataCodec([self.namespace, *map(vars, self.importer.modules.values())])
+        return PlainDataCodec([self.namespace, *map(vars, self.importer.modules.values())], reduce_to_standard_type)
 
     @property
     def local_modules(self) -> dict[Path, dict[str, object]]:

@@ -34,7 +34,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     # with flood protection enabled, its files exist regardless of wrong_passwords
     if not config.flood.enabled:
         values["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0
-    values["control"]["api_token"] = config.control.api_token  # see `restart_required_errors`
+    values["control"]["api_token"] = next(iter(config.control.api_tokens), "")  # see `restart_required_errors`
     # a reload can replace the authorities, but cannot start or stop the lookups process for them
     if not config.uses_http_client:
         values["stir"]["authorities"] = config.stir.authorities is not None
@@ -51,7 +51,7 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     upgrade, they come from another sipherd version.
     """
     now = restart_only_settings(config)
-    if config.control.api_token and old.get("control", {}).get("api_token"):
+    if config.control.api_tokens and old.get("control", {}).get("api_token"):
         del now["control"]["api_token"]  # it can be replaced, but the API cannot be started or stopped
     if is_legacy_secret(config.node, old.get("node", {}).get("secret")):
         del now["node"]["secret"]

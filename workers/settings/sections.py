@@ -136,7 +136,7 @@ class Config(SettingsSection):
         """True if a storage process is needed: a database is configured or a feature uses one."""
         has_urls = "urls" in self.storage.model_fields_set
         needs_database = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
-        return has_urls or needs_database or bool(self.control.api_token) or self.storage.mode != NO_DB
+        return has_urls or needs_database or bool(self.control.api_tokens) or self.storage.mode != NO_DB
 
     def replicated_data_kinds(self, cluster_settings: ClusterMembershipSettings) -> frozenset[str]:
         """Return the kinds of data that one cluster replicates, such as "location" and "dialogs".

@@ -8,7 +8,6 @@ import gc
 import select
 import time
 from itertools import chain
-from pathlib import Path
 
 from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
@@ -24,7 +23,7 @@ from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
 from workers.runtime.bans import create_ban_manager, create_flood_guard
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.settings.certificates import TlsContexts
+from workers.settings.certificates import TlsContexts, stat_tls_files
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
 from workers.streams.event_loop import ConnectionEventLoop
@@ -79,7 +78,7 @@ class StreamTransportProcess:
             process_context.log,
         )
         self.loop.flood_guard = _create_flood_guard(process_context)
-        self.tls_file_metadata = stat_tls_files(process_context.config)
+        self.tls_file_metadata = stat_tls_files(process_context.config.tls)
         process_context.reload_prepare_callback = self.prepare_reload
 
     def build_connection_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
@@ -100,7 +99,7 @@ class StreamTransportProcess:
     def reload_certificates(self) -> None:
         """Update the certificate expiry gauge and load changed certificates if they are valid."""
         self.update_cert_days_left()
-        file_states = stat_tls_files(self.process_context.config)
+        file_states = stat_tls_files(self.process_context.config.tls)
         if file_states == self.tls_file_metadata:
             return
         self.tls_file_metadata = file_states
@@ -159,7 +158,7 @@ class StreamTransportProcess:
             self.loop.flood_guard = flood_guard
             self.loop.connection_handshaker = handshaker
             self.loop.connection_limiter.limits = limits
-            self.tls_file_metadata = stat_tls_files(process_context.config)
+            self.tls_file_metadata = stat_tls_files(process_context.config.tls)
             self.update_cert_days_left()
 
         return commit
@@ -192,20 +191,6 @@ def _create_flood_guard(process_context: ChildProcessContext) -> FloodGuard | No
     # A proxy that does not report its clients' addresses must not be banned for their sum.
     bans = create_ban_manager(process_context, also_trusted=process_context.config.streams.proxies)
     return create_flood_guard(process_context, bans)
-
-
-def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:
-    """Return the mtime, mode and owner of each [tls] file; () for an inaccessible one."""
-    paths = [path for pair in config.tls.certificate_pairs for path in (pair.certificate, pair.key) if path]
-    return tuple(map(_file_stat_signature, paths))
-
-
-def _file_stat_signature(path: Path) -> tuple[int, ...]:
-    try:
-        stat = path.stat()
-    except OSError:
-        return ()
-    return stat.st_mtime_ns, stat.st_mode, stat.st_uid, stat.st_gid
 
 
 def build_stream_limits(config: Config) -> ConnectionLimits:

@@ -8,13 +8,11 @@ from __future__ import annotations
 import io
 import marshal
 import pickle
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import reduce
 from typing import Any, Final
-
-from proxy.features.tasks.standard_values import reduce_to_standard_type
 
 # marshal is several times faster, but would silently turn any buffer, such as a NumPy number, into bytes.
 _MARSHALLED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
@@ -33,6 +31,8 @@ _ADVICE_BY_API_CLASS: Final = {
 _GENERAL_ADVICE: Final = "str, bytes, numbers, lists, dicts or dataclasses"
 
 Namespaces = Mapping[str, Mapping[str, Any]]
+# Returns the constructor and arguments of what is passed in place of a value, or None to pass the value itself.
+ValueConverter = Callable[[Any], tuple[Any, ...] | None]
 
 
 class PlainDataCodec:
@@ -41,7 +41,8 @@ class PlainDataCodec:
     It finds that policy's classes in `namespaces`, because `sys.modules` may have those of another version.
     """
 
-    def __init__(self, namespaces: Iterable[Mapping[str, Any]]) -> None:
+    def __init__(self, namespaces: Iterable[Mapping[str, Any]], convert: ValueConverter) -> None:
+        self._convert = convert
         self._namespaces = {namespace["__name__"]: namespace for namespace in namespaces}
 
     def encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
@@ -55,7 +56,7 @@ class PlainDataCodec:
             return marshal.dumps(value)
         output = io.BytesIO()
         try:
-            _Pickler(output, self._namespaces).dump(value)
+            _Pickler(output, self._namespaces, self._convert).dump(value)
         except (pickle.PicklingError, AttributeError) as error:
             raise TypeError(f"{error}: a task takes and returns {_GENERAL_ADVICE}") from None
         return output.getvalue()
@@ -68,8 +69,9 @@ class PlainDataCodec:
 
 
 class _Pickler(pickle.Pickler):
-    def __init__(self, output: io.BytesIO, namespaces: Namespaces) -> None:
+    def __init__(self, output: io.BytesIO, namespaces: Namespaces, convert: ValueConverter) -> None:
         super().__init__(output, pickle.HIGHEST_PROTOCOL)
+        self._convert = convert
         self._namespaces = namespaces
 
     def persistent_id(self, value: Any) -> tuple[str, str] | None:
@@ -81,7 +83,7 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
-        if not (isinstance(value, Enum) or is_dataclass(kind)) and (reduced := reduce_to_standard_type(value)):
+        if not (isinstance(value, Enum) or is_dataclass(kind)) and (reduced := self._convert(value)):
             return reduced
         is_plain = isinstance(value, _PLAIN_BASES) or is_dataclass(kind) or kind.__module__ in _VALUE_MODULES
         if is_plain or isinstance(value, type) or kind.__name__ in _CONSTRUCTOR_TYPE_NAMES:

@@ -11,6 +11,7 @@ import pytest
 from workers import cli
 from workers.control.connections import BufferedSocketStream
 from workers.control.metrics import MetricsEndpoint
+from workers.control.operators import Operator
 from workers.settings.value_types import Endpoint
 
 UNUSED_PID = 1 << 23  # no process has this PID
@@ -26,6 +27,7 @@ def run_cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch,
     return exit_info.value.code or 0, out, err
 
 
+OPERATOR = Operator("root", "pid:1", "socket")
 ADDRESS = Endpoint(host="127.0.0.1", port=9100)
 
 

@@ -7,7 +7,8 @@ runs in a fork, so that `/health`, `/metrics` and commands never wait for the AP
 from __future__ import annotations
 
 import asyncio
-import hmac
+import textwrap
+from collections.abc import Sequence
 from functools import partial
 from http import HTTPStatus
 from typing import Final
@@ -31,6 +32,7 @@ from workers.control.http_endpoint import (
     HttpWrongPassword,
     request_path,
 )
+from workers.control.operators import MAX_AUDITED_CHARACTERS, Operator, find_account_by_token
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.runtime.child import ChildProcessContext
@@ -80,18 +82,20 @@ class ApiEndpoint(HttpCommandEndpoint):
         if path == _OPENAPI_DOCUMENT_PATH:
             methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
-            self._authenticate(headers.get(b"authorization", b""))
+            self._identify_by_token(request)
             methods = _resolve_api_path_or_raise_404(request).allowed_http_methods
         if request.method.decode() not in methods:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
 
-    def _authenticate(self, authorization: bytes) -> None:
-        scheme, _, token = authorization.partition(b" ")
+    def _identify_by_token(self, request: h11.Request, source: str = "") -> Operator:
+        scheme, _, token = dict(request.headers).get(b"authorization", b"").partition(b" ")
         if scheme.lower() != b"bearer":
             reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=_BEARER_CHALLENGE)
-        if not hmac.compare_digest(token.strip(), self._process_context.config.control.api_token.encode()):
+        account = find_account_by_token(self._process_context.config.control.all_accounts, token.strip())
+        if account is None:
             raise HttpWrongPassword("", _BEARER_CHALLENGE)
+        return Operator(account.name, source, "api", account.access == "full")
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return `application/problem+json` for a rejected API request."""
@@ -103,30 +107,35 @@ class ApiEndpoint(HttpCommandEndpoint):
             problem = ApiProblem(plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
         response = _json_response(plain_response.status, orjson.dumps(problem.to_problem_json()))
         headers = {**dict(response.headers), **dict(plain_response.headers)}
-        return response._replace(headers=tuple(headers.items()), must_discard_request_body=True)
+        return response._replace(headers=tuple(headers.items()))
 
-    async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
+    async def respond(self, request: h11.Request, body: bytes, source: str) -> HttpResponse:
         """Return the response to a complete request that `reject_if_not_allowed` has accepted."""
         if not _is_api_request(request):
-            return await super().respond(request, body)
+            return await super().respond(request, body, source)
         if request_path(request).decode() == _OPENAPI_DOCUMENT_PATH:
             return _json_response(HTTPStatus.OK, self._openapi_document)
+        operator = self._identify_by_token(request, source)
+        if request.method not in READ_ONLY_HTTP_METHODS and not operator.may_change:
+            self._audit(request, operator, HTTPStatus.FORBIDDEN.value)
+            raise HttpRejection(HTTPStatus.FORBIDDEN, f"The account {operator.name} is read-only.")
         if len(self._requests_in_progress) >= _MAX_CONCURRENT_REQUESTS:
             reason = f"More than {_MAX_CONCURRENT_REQUESTS} requests are in progress."
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, reason, Retry_After="1")
-        task = asyncio.create_task(self._respond_from_child_process(request, body))
+        task = asyncio.create_task(self._respond_from_child_process(request, body, operator))
         self._requests_in_progress.add(task)
         task.add_done_callback(self._requests_in_progress.discard)
         # A closed connection must not kill the fork between the commit and the cache update.
         return await asyncio.shield(task)
 
-    async def _respond_from_child_process(self, request: h11.Request, body: bytes) -> HttpResponse:
+    async def _respond_from_child_process(self, request: h11.Request, body: bytes, operator: Operator) -> HttpResponse:
         try:
             output = await self._read_record(request) or await self._child_process_runner.run_in_child_process(
-                partial(self._execute_and_disconnect, request, body)
+                partial(self._execute_and_disconnect, request, body, operator)
             )
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
+            self._audit(request, operator, "unknown")
             problem = ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
             return _json_response(problem.status, orjson.dumps(problem.to_problem_json()))
         return _json_response(HTTPStatus(int(output[:3])), output[3:])
@@ -150,10 +159,22 @@ class ApiEndpoint(HttpCommandEndpoint):
         output = self._execute(h11.Request(method="GET", target=path, headers=[], http_version="1.0"), b"")
         return b"" if output.startswith(b"5") else output
 
-    def _execute_and_disconnect(self, request: h11.Request, body: bytes) -> bytes:
+    def _execute_and_disconnect(self, request: h11.Request, body: bytes, operator: Operator) -> bytes:
         output = self._execute(request, body)
+        status = int(output[:3])
+        # Any other status means that the batch was rejected as a whole.
+        may_be_stored = request.method == b"PATCH" and status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
+        self._audit(request, operator, status, _list_batch_ids(body) if may_be_stored else ())
         self._disconnect()
         return output
+
+    def _audit(
+        self, request: h11.Request, operator: Operator, result: object, ids: Sequence[dict[str, str]] = ()
+    ) -> None:
+        """Log a write, with one line for each item of `ids`. Its body is not logged, because it may have passwords."""
+        if request.method not in READ_ONLY_HTTP_METHODS:
+            for fields in ids or [{}]:
+                operator.audit(self._log, f"{request.method.decode()} {request_path(request).decode()}", result, fields)
 
     def _disconnect(self) -> None:
         """Close a fork's connections, because database servers log those that are merely dropped."""
@@ -171,6 +192,17 @@ class ApiEndpoint(HttpCommandEndpoint):
         )
         status, document = handler.handle(request, body)
         return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
+
+
+def _list_batch_ids(body: bytes) -> list[dict[str, str]]:
+    """Return the record IDs of a valid PATCH as log fields, in portions that fit into a line."""
+    batch = orjson.loads(body or b"{}")
+    ids_by_operation = {"put": [record["id"] for record in batch.get("put", ())], "delete": batch.get("delete", ())}
+    return [
+        {operation: portion}
+        for operation, ids in ids_by_operation.items()
+        for portion in textwrap.wrap(" ".join(map(str, ids)), MAX_AUDITED_CHARACTERS, break_on_hyphens=False)
+    ]
 
 
 def _is_api_request(request: h11.Request) -> bool:

@@ -13,11 +13,13 @@ from workers.control.commands.auth import AccessCommands
 from workers.control.commands.b2b import B2bCommands
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import (
+    FORBIDDEN,
     HELP_COMMAND_HINT,
     METHOD_NOT_FOUND,
     NOT_FOUND,
     CommandError,
     CommandGroup,
+    bind_arguments,
     command,
     invoke_command,
     runs_in_control_process,
@@ -31,11 +33,13 @@ from workers.control.commands.limits import LimitCommands
 from workers.control.commands.location import LocationCommands
 from workers.control.commands.media import MediaCommands
 from workers.control.commands.parking import ParkingCommands
+from workers.control.commands.permissions import hide_secrets, is_change
 from workers.control.commands.script_tables import ScriptTableCommands
 from workers.control.commands.status_report import StatusReportCommands
 from workers.control.commands.stir import StirCommands
 from workers.control.commands.storage import DatabaseCommands
 from workers.control.commands.tracing import TraceCommands
+from workers.control.operators import Operator
 from workers.control.statistics import statistic_descriptions
 from workers.control.warning_monitor import WarningMonitor
 from workers.runtime.child import ChildProcessContext
@@ -133,6 +137,35 @@ class CommandRegistry(CommandGroup):
             raise CommandError(METHOD_NOT_FOUND, f"Method not found: {name}", self._suggest_command(name))
         return invoke_command(method, params)
 
+    def call_as(self, operator: Operator, name: str, params: list[Any] | dict[str, Any]) -> Any:
+        """Run a command for an operator. A change needs full access, and is logged whatever its result."""
+        change = self.describe_change(name, params)
+        if change is None:
+            return self.call(name, params)
+        result: object = "failed"
+        try:
+            if not operator.may_change:
+                raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
+            response, result = self.call(name, params), "OK"
+        except CommandError as error:
+            result = error.code  # its text may quote a secret parameter
+            raise
+        finally:
+            operator.audit(self._process_context.log, change[0], result, change[1])
+        return response
+
+    def describe_change(self, name: str, params: list[Any] | dict[str, Any]) -> tuple[str, dict[str, object]] | None:
+        """Return a command's name and its arguments for the audit log, or None if it changes nothing."""
+        method = self._find_command(name)
+        if method is None:
+            return None
+        try:
+            arguments = bind_arguments(method, params)
+        except CommandError:  # it will not run
+            arguments = {}
+        name = method.__name__
+        return (name, hide_secrets(name, arguments)) if is_change(name, arguments) else None
+
     def can_run_without_subprocess(self, name: str) -> bool:
         """Return True if the command is fast enough to run without forking."""
         return getattr(self._find_command(name), "can_run_without_subprocess", False)
@@ -171,6 +204,12 @@ class CommandRegistry(CommandGroup):
         `help statistics` describes the statistics.
         """
         return command_help(mi_cmd)
+
+    @runs_in_control_process
+    @command
+    def audit_note(self, text: str, outcome: str = "") -> str:
+        """Write a line to the audit log, for a change that was made by other means than a command."""
+        return "OK"  # `call_as` logs the arguments
 
     @runs_in_control_process
     @command

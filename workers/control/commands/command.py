@@ -20,6 +20,7 @@ from workers.runtime.child import ChildProcessContext
 
 INVALID_PARAMS: Final = -32_602
 METHOD_NOT_FOUND: Final = -32_601
+FORBIDDEN: Final = 403
 NOT_FOUND: Final = 404
 SERVER_ERROR: Final = 500
 SERVICE_UNAVAILABLE: Final = 503
@@ -103,6 +104,11 @@ class CommandGroup:
 
 def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> Any:
     """Convert raw parameters and call a command. Raise CommandError if they are invalid."""
+    return method(**bind_arguments(method, params))
+
+
+def bind_arguments(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> dict[str, Any]:
+    """Convert raw parameters to a command's arguments, by name. Raise CommandError if they are invalid."""
     signature = inspect.signature(method, eval_str=True)
     try:
         if isinstance(params, list):
@@ -116,7 +122,7 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
         raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", hint) from None
     for key, value in bound.arguments.items():
         bound.arguments[key] = convert_parameter(key, value, signature.parameters[key].annotation)
-    return method(*bound.args, **bound.kwargs)
+    return bound.arguments
 
 
 def bytes_to_json_safe_str(value: bytes) -> str:

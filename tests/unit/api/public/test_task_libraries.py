@@ -18,6 +18,7 @@ import sipherd
 from proxy.features.tasks.plain_data import PlainDataCodec
 from sipherd.testing import PolicyKit
 from workers.cli.command_line import check_config_and_policy
+from workers.system.standard_values import reduce_to_standard_type
 
 POLICY = """
 import asyncio, sipherd, shared_client
@@ -57,7 +58,7 @@ PYDANTIC_ZONE = TypeAdapter(datetime).validate_python("2026-03-02T10:00+02:00").
 
 
 def pass_on(value):
-    codec = PlainDataCodec([])
+    codec = PlainDataCodec([], reduce_to_standard_type)
     return codec.decode(codec.encode({"rows": [value]}))["rows"][0]
 
 

@@ -23,6 +23,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import WorkerCommand
 from proxy.versions.hlc import version_timestamp_ms
 from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.control_client import OPERATOR
 from workers.control import process as control
 from workers.control.child_processes import MAX_FORKED_PROCESSES
 from workers.control.commands import CommandRegistry
@@ -264,7 +265,7 @@ REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "which"}
 
 
 def handle_line(endpoint: JsonRpcServer, line: bytes) -> bytes:
-    return bytes(asyncio.run(endpoint.handle_request_line(line)))
+    return bytes(asyncio.run(endpoint.handle_request_line(line, OPERATOR)))
 
 
 @pytest.mark.parametrize(
@@ -375,10 +376,10 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
 
     async def scenario() -> None:
         waits = [
-            asyncio.create_task(endpoint.handle_request_line(rpc_request("wait", n)))
+            asyncio.create_task(endpoint.handle_request_line(rpc_request("wait", n), OPERATOR))
             for n in range(MAX_FORKED_PROCESSES + 1)
         ]
-        assert b"ul_dump" in await endpoint.handle_request_line(rpc_request("which", 1))
+        assert b"ul_dump" in await endpoint.handle_request_line(rpc_request("which", 1), OPERATOR)
         assert not any(task.done() for task in waits)
         await asyncio.sleep(0)
         assert len(forks) == MAX_FORKED_PROCESSES, "the last command waits for a free fork"
@@ -430,7 +431,7 @@ def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     assert error["message"] == "Internal error: timed out"
     assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])
     assert " " * 80 not in lines[-1]
-    monkeypatch.setattr(endpoint, "_execute_line", lambda _: signal.pause())
+    monkeypatch.setattr(endpoint, "_execute_line", lambda *_: signal.pause())
     assert orjson.loads(handle_line(endpoint, b"{" * 5_000))["id"] is None
     assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
 

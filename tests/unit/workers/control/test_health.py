@@ -773,8 +773,7 @@ def test_incomplete_request_times_out(context, monkeypatch):
     monkeypatch.setattr("workers.control.http_endpoint.REQUEST_READ_TIMEOUT_S", 0.0)
     monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
-        with pytest.raises(TimeoutError):
-            raw_http_response(MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), half)
+        assert b" 408 " in raw_http_response(MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context)), half)
 
 
 def test_metrics_response_is_cached_for_a_second(context):

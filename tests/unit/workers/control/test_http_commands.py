@@ -10,6 +10,7 @@ import socket
 from contextlib import ExitStack
 from typing import Any
 
+import h11
 import pytest
 
 from tests.support.workers.changed_settings import with_setting
@@ -21,6 +22,7 @@ from workers.control.commands import CommandRegistry
 from workers.control.connections import BufferedSocketStream
 from workers.control.http_commands import HttpCommandEndpoint
 from workers.settings.control import ControlSettings
+from workers.settings.exposure import management_warnings
 from workers.settings.value_types import Endpoint
 
 LOCAL = "127.0.0.1:9100"
@@ -35,7 +37,7 @@ def http_request(
 ) -> tuple[int, bytes]:
     """Send a request and return the response status and body; commands are only echoed."""
 
-    async def run(line: bytes) -> bytes:
+    async def run(line: bytes, _operator) -> bytes:
         return b"ran " + line
 
     control = ControlSettings.model_validate(settings)
@@ -188,7 +190,7 @@ def test_listen_address_and_listen_failure_are_logged_once(context, lines, monke
 
 
 def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
-    async def run(line: bytes) -> bytes:
+    async def run(line: bytes, _operator) -> bytes:
         return b"ran " + line
 
     async def exchange() -> bytes:
@@ -213,9 +215,10 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
 
 def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypatch):
     endpoint = HttpCommandEndpoint(context, ADDRESS, None, CommandRegistry(context), ForkedProcessRunner(context))
-    pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
+    post = h11.Request(method="POST", target="/", headers=[("Host", LOCAL)])
+    pressed = asyncio.run(endpoint.respond(post, b"q=%C3%A4+b", ""))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
-    assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
+    assert asyncio.run(endpoint.respond(post, b"q=\xff", "")).status == 303
     assert b"<h2>Phones</h2>" in http_request(context, "GET /?phones=", {})[1]
     assert b"<title>who?</title>" in http_request(context, "GET /?q=who?", {})[1]
     assert http_request(context, "HEAD /?" + "a&" * 20, {}) == (400, b"")
@@ -276,7 +279,7 @@ CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
 def test_body_size_is_limited_and_notification_gets_no_content(context, monkeypatch, request_, status):
     monkeypatch.setattr(http_endpoint, "MAX_BODY_BYTES", 8)
     monkeypatch.setattr(http_endpoint, "MAX_BODY_CHUNKS", 3)
-    endpoint = HttpCommandEndpoint(context, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
+    endpoint = HttpCommandEndpoint(context, ADDRESS, lambda *_: asyncio.sleep(0, b""), None, None)
     assert raw_http_response(endpoint, request_).split()[1] == status
 
 
@@ -298,7 +301,20 @@ def test_client_that_disconnects_before_request_gets_no_response(context):
 
 
 def test_client_that_does_not_read_response_times_out(context):
-    endpoint = HttpCommandEndpoint(context, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None)
+    endpoint = HttpCommandEndpoint(context, ADDRESS, lambda *_: asyncio.sleep(0, bytes(1 << 22)), None, None)
     endpoint.response_timeout_s = 0.0
     with pytest.raises(TimeoutError):
         raw_http_response(endpoint, CHUNKED % b"1\r\nx\r\n")
+
+
+@pytest.mark.parametrize(("closes", "status", "warnings"), [(False, 200, 1), (True, 401, 0)])
+def test_token_alone_closes_the_commands_or_causes_a_warning(context, closes, status, warnings):
+    assert http_request(context, "POST /mi", {}, b"{}", http=LOCAL, api_token="t", token_closes_mi=closes)[0] == status
+    assert len([*management_warnings(context.config)]) == warnings
+
+
+@pytest.mark.parametrize("rest", [b"", b"Content-Length: 9\r\n\r\n{", b"Transfer-Encoding: chunked\r\n\r\n9\r\n{"])
+def test_stalled_request_gets_408(context, monkeypatch, rest):
+    monkeypatch.setattr(http_endpoint, "REQUEST_READ_TIMEOUT_S", 0.01)
+    endpoint = HttpCommandEndpoint(context, ADDRESS, None, None, None)
+    assert raw_http_response(endpoint, b"POST /mi HTTP/1.1\r\n" + rest).startswith(b"HTTP/1.1 408")

@@ -604,7 +604,7 @@ def run_command(context: ChildProcessContext, commands: CommandRegistry, line: s
             later.setattr(time, "time", lambda: NOW + int(params[0]))
             return run_command(context, commands, line.split(maxsplit=2)[2])
     if name == "POST":
-        return run_button_action(commands, dict(parse_qsl(params[0]))).decode()
+        return run_button_action(commands.call, dict(parse_qsl(params[0]))).decode()
     try:
         is_json = params[:1] == ["JSON"]
         reply = commands.call(name, json.loads(params[1]) if is_json else parse_params(params))

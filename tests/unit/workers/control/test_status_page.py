@@ -300,7 +300,7 @@ def test_history_is_limited_to_newest_events(context, timekeeper, monkeypatch):
 def test_read_only_page_has_no_buttons(context):
     assert "Disable" in page(context, gateway="north")
     # the form gives no target state
-    run_button_action(CommandRegistry(context), {"gateway": "north"})
+    run_button_action(CommandRegistry(context).call, {"gateway": "north"})
     assert "north up" in visible_text(page(context))
     context.config = with_setting(context.config, "control", "changes", False)
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}

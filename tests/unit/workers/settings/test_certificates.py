@@ -31,10 +31,10 @@ from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable, without_root_privileges
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import IpcMailbox
-from workers.settings.certificates import TlsContexts
+from workers.settings.certificates import TlsContexts, stat_tls_files
 from workers.settings.streams import TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.streams.process import StreamTransportProcess, run, stat_tls_files
+from workers.streams.process import StreamTransportProcess, run
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
@@ -98,7 +98,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     process.shared_ticket_key = context.stream_tables.tls_ticket_key
     process.ticket_key = process.shared_ticket_key.current(1e9)
     tables[1].reset()
-    process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config)
+    process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config.tls)
     counted = context.tables.process_table.counters(3)
     process.loop = SimpleNamespace(connection_handshaker=process.build_connection_handshaker(context), counters=counted)
     assert process.update_cert_days_left() == counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 29
@@ -219,13 +219,13 @@ def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_pa
     first.touch(), second.touch()
     tls = TlsSettings.model_validate({"certificate": first, "more": [{"certificate": second}]})
     config = config.model_copy(update={"tls": tls})
-    before = stat_tls_files(config)
+    before = stat_tls_files(config.tls)
     os.utime(second, (1, 1))
-    assert stat_tls_files(config) != before
+    assert stat_tls_files(config.tls) != before
     for owner in ((1, 0), (1, 1)) if os.geteuid() == 0 else ():
-        before = stat_tls_files(config)
+        before = stat_tls_files(config.tls)
         os.chown(second, *owner)
-        assert stat_tls_files(config) != before, "a new owner may make the file readable"
+        assert stat_tls_files(config.tls) != before, "a new owner may make the file readable"
 
 
 def test_new_ban_closes_connections_as_another_ban_expires(context):

@@ -1,0 +1,149 @@
+"""Accounts, HTTPS and the audit log, on every management interface of a real server."""
+
+import base64
+import http.client
+import inspect
+import json
+import os
+import pwd
+import ssl
+
+import pytest
+
+from loadtests.machine.ports import find_free_port
+from tests.support.servers.process_harness import Server, wait_for
+from tests.support.streams.pki import certificate
+from workers.cli.command_line import run_command
+from workers.control.commands import commands_by_topic
+from workers.control.commands.permissions import READ_ONLY_COMMANDS
+
+COMMANDS = {name: method for group in commands_by_topic().values() for name, method in group.items()}
+SETTINGS = """
+[node]
+domains = ["example.com"]
+[listen]
+udp = ["127.0.0.1:PORT"]
+[workers]
+udp = 1
+[location]
+capacity = 100
+[log]
+format = "json"
+[tables.pins]
+[gateways.out]
+probe = 0
+members.north = { uri = "sip:127.0.0.9:PORT" }
+[control]
+changes = true
+certificate = "web.crt"
+key = "web.key"
+accounts = [
+    { name = "anna", password = "hidden-anna", token = "hidden-anna-token", access = "full" },
+    { name = "support", password = "hidden-support", token = "hidden-support-token" },
+    { name = "leaver", password = "hidden-leaver", token = "hidden-leaver-token" },
+]
+"""
+
+
+class Node(Server):
+    def issue_certificate(self):
+        self.trust = ssl.create_default_context(cafile=certificate(self.directory, "localhost", stem="web")[0])
+
+    def request(self, account, method, path, body=None, **headers):
+        basic = base64.b64encode(f"{account}:hidden-{account}".encode()).decode()
+        if account:
+            headers["Authorization"] = f"Bearer hidden-{account}-token" if "/api" in path else f"Basic {basic}"
+        client = http.client.HTTPSConnection("localhost", self.http_port, timeout=20, context=self.trust)
+        client.request(method, path, body, headers)
+        with client.getresponse() as response:
+            return response.status, response.read().decode()
+
+    def mi(self, account, *calls):
+        batch = [{"jsonrpc": "2.0", "id": 1, "method": name, "params": params} for name, *params in calls]
+        return json.loads(self.request(account, "POST", "/mi", json.dumps(batch))[1])
+
+    def audit(self, count=1, **fields):
+        """Wait for `count` audit lines with these fields, and return them."""
+
+        def find():
+            lines = [json.loads(line) for line in self.log.splitlines() if '"audit"' in line and line.endswith("}")]
+            return [line for line in lines if fields.items() <= line.items()]
+
+        wait_for(lambda: len(find()) >= count)
+        assert "hidden" not in self.log
+        return find()
+
+    def sipherd(self, *words):
+        assert not run_command([*words, "-c", str(self.config_path)])
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    port = find_free_port()
+    node = Node(tmp_path_factory.mktemp("management"), f'{SETTINGS}http = "127.0.0.1:{port}"\n', "sip")
+    node.http_port = port
+    node.issue_certificate(), node.sipherd("db", "create")
+    try:
+        node.launch()
+        wait_for(lambda: '"running"' in node.log and "management interface listening" in node.log)
+        node.ctl("log_level", "error")
+        yield node
+    finally:
+        node.cleanup()
+
+
+def test_every_change_is_denied_to_a_read_only_account_and_logged(node):
+    changes = COMMANDS.keys() - READ_ONLY_COMMANDS
+    assert READ_ONLY_COMMANDS.issubset(COMMANDS)
+    for names, is_denied in ((READ_ONLY_COMMANDS, False), (changes, True)):
+        calls = [(name, *["0"] * (len(inspect.signature(COMMANDS[name]).parameters) - 1)) for name in names]
+        assert {each.get("error", {}).get("code") == 403 for each in node.mi("support", *calls)} == {is_denied}
+    assert all("result" in each for each in node.mi("support", ["dr_gw_status", "north"], ["log_level"]))
+    assert node.mi("support", ["drouting:gw_status", "north", "status=0"])[0]["error"]["code"] == 403
+    assert {line["action"] for line in node.audit(len(changes), operator="support", interface="mi")} == changes
+
+
+def test_commands_are_logged_without_secrets(node):
+    node.mi("anna", ["table_set", "pins", "bob", "hidden"], ["ul_rm_contact", "location", "bob", "sip:b:hidden@h"])
+    assert node.audit(operator="anna", source="127.0.0.1", action="table_set", key="bob", result="OK")
+    assert node.audit(operator="anna", action="ul_rm_contact", aor="bob", result="404")
+    assert node.audit(operator=pwd.getpwuid(os.geteuid()).pw_name, source=f"pid:{os.getpid()}", action="log_level")
+
+
+@pytest.mark.parametrize(("account", "status", "result"), [("support", 403, "403"), ("anna", 303, "OK")])
+def test_buttons_need_full_access(node, account, status, result):
+    page = node.request(account, "GET", "/")[1]
+    assert ("north" in page, "Disable" in page) == (True, account == "anna")
+    origin = f"https://localhost:{node.http_port}"
+    assert node.request(account, "POST", "/", "gateway=north&to=0", Origin=origin)[0] == status
+    assert node.audit(operator=account, interface="page", gw_id="north", result=result)
+
+
+def test_api_writes_need_full_access(node):
+    path, ids = "/api/v1/users/bob@example.com", [f"user-{number}@example.com" for number in range(100)]
+    for account, method, status in (("support", "PUT", 403), ("anna", "PUT", 201), ("support", "DELETE", 403)):
+        assert node.request(account, method, path, '{"password": "hidden"}')[0] == status
+        assert node.audit(operator=account, action=f"{method} {path}", result=str(status))
+    assert node.request("support", "GET", path)[0] == 200
+    node.request(
+        "anna", "PATCH", "/api/v1/users", json.dumps({"put": [{"id": each, "password": "hidden"} for each in ids]})
+    )
+    assert " ".join(line["put"] for line in node.audit(2, action="PATCH /api/v1/users")).split() == ids
+
+
+@pytest.mark.parametrize(("method", "path"), [("POST", "/mi"), ("GET", "/"), ("PATCH", "/api/v1/users")])
+def test_anonymous_and_oversized_requests_are_rejected(node, method, path):
+    assert node.request("", method, path)[0] == 401
+    assert node.request("anna", method, path, bytes(8 << 20))[0] == 413
+    assert node.request("anna", method, path, **{"Content-Length": "2000000", "Expect": "100-continue"})[0] == 413
+
+
+def test_certificate_and_accounts_change_while_the_server_runs(node):
+    node.issue_certificate()
+    assert node.request("leaver", "GET", "/")[0] == 200
+    node.config_path.write_text(node.config_path.read_text().replace("leaver", "joiner"))
+    node.sipherd("reload")
+    (node.directory / "web.key").write_text("half written")
+    for path in ("/", "/api/v1/users"):
+        assert [node.request(account, "GET", path)[0] for account in ("joiner", "leaver")] == [200, 401]
+    assert node.audit(action="audit_note", outcome="OK")[0]["text"].startswith("sipherd reload")

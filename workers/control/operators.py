@@ -1,0 +1,65 @@
+"""Identifies the sender of a management request, for access control and the audit log."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import pwd
+import re
+import socket
+import struct
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from workers.runtime.logs import Log
+from workers.settings.control import ManagementAccount
+
+_PEER_CREDENTIALS: Final = struct.Struct("iII")  # PID, UID, GID
+_URI_PASSWORD: Final = re.compile(r"((?:sips?:|://)[^:@\s]{0,256}:)[^@\s]{1,256}@", re.IGNORECASE)
+MAX_AUDITED_CHARACTERS: Final = 1_000  # of one value
+
+
+class Operator(NamedTuple):
+    """A person or program that manages the server."""
+
+    name: str
+    source: str  # an IP address, or the PID of a local client
+    interface: str
+    may_change: bool = True
+
+    def audit(self, log: Log, action: str, result: object, parameters: Mapping[str, object] | None = None) -> None:
+        """Log a change or an attempt at one. The parameters come last, because a long line is cut off."""
+        fields = {"operator": self.name, "source": self.source, "interface": self.interface}
+        for name, value in (("action", action), ("result", result), *(parameters or {}).items()):
+            fields.setdefault(name, _URI_PASSWORD.sub(r"\1***@", str(value))[:MAX_AUDITED_CHARACTERS])
+        log.audit(**fields)
+
+
+def identify_local_operator(connection: socket.socket) -> Operator:
+    """Return the system user at the other end of a Unix socket."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
+    return Operator(_find_user_name(uid), f"pid:{pid}", "socket")
+
+
+@lru_cache(256)  # the lookup may go to a directory server
+def _find_user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"uid:{uid}"
+
+
+def find_account_by_password(accounts: Iterable[ManagementAccount], authorization: bytes) -> ManagementAccount | None:
+    """Return the account that a Basic Authorization header authenticates, or None."""
+    for account in accounts:
+        expected = b"Basic " + base64.b64encode(f"{account.name}:{account.password}".encode())
+        if account.password and hmac.compare_digest(authorization, expected):
+            return account
+    return None
+
+
+def find_account_by_token(accounts: Iterable[ManagementAccount], token: bytes) -> ManagementAccount | None:
+    """Return the account that has this bearer token, or None."""
+    return next((each for each in accounts if each.token and hmac.compare_digest(token, each.token.encode())), None)
