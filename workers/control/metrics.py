@@ -36,6 +36,7 @@ from proxy.shm.gateway_table import (
     POST_DIAL_DELAY_MS_COUNTER,
     RESPONSE_TIMEOUTS_COUNTER,
 )
+from proxy.shm.node_health import AWAITS_DATABASE_KEY, read_health_indicator
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
 from workers.control.child_processes import ForkedProcessRunner
@@ -588,4 +589,6 @@ class MetricsEndpoint(HttpEndpoint):
             for host in self._process_context.config.listen.hosts:
                 if not is_local_address(host):
                     return False, f"the address {host} is not assigned to this host"
+            if read_health_indicator(self._process_context.tables.periodic_task_runs, AWAITS_DATABASE_KEY):
+                return False, "the database has not been reached since the start"
         return health.is_ready, health.reason

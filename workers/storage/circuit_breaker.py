@@ -88,6 +88,7 @@ class MonitoredDatabase:
         self.log = log
         self.breaker = CircuitBreaker(random.random)
         self.last_error = ""
+        self.was_reached = False  # an operation or a probe has succeeded
         self.is_read_only = False  # result of the last role check
         self.conflict_retry_count = 0  # operations retried after a conflict
         self._is_outage_logged = False  # whether the outage has been logged
@@ -133,7 +134,7 @@ class MonitoredDatabase:
             self.breaker.record_failed_probe(time.monotonic())
             self._has_probe_succeeded = None
         else:
-            self._has_probe_succeeded = True
+            self._has_probe_succeeded = self.was_reached = True
 
     def mark_unusable(self, error: str) -> None:
         """Treat the database as down although it responds, as when its schema is wrong."""
@@ -150,6 +151,7 @@ class MonitoredDatabase:
             self.log.notice("database is up again", database=self.name)
             self._is_outage_logged = self._has_write_failed_in_outage = False
         self.breaker.record_success()
+        self.was_reached = True
         self._has_probe_succeeded = None
 
     def on_failure(self, is_write: bool = False) -> None:

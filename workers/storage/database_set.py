@@ -315,6 +315,13 @@ class DatabaseSet:
         """The number of changed in-memory records that have not been written to the databases yet."""
         return max([store.pending_write_count for store in self.mirrored_databases], default=0)
 
+    @property
+    def was_reached(self) -> bool:
+        """True once this process has reached a database of each failover group."""
+        return all(
+            any(store.database.was_reached for store in group.mirrored_databases) for group in self.failover_groups
+        )
+
     def status_per_database(self) -> list[dict[str, Any]]:
         """Return the state of each database for `db_status`."""
         active = self.active_databases

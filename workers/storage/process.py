@@ -23,6 +23,7 @@ import orjson
 
 from proxy.limits import counters as counter_ids
 from proxy.shm.change_reader import TableChangeLogReader
+from proxy.shm.node_health import AWAITS_DATABASE_KEY, publish_health_value
 from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
@@ -501,6 +502,9 @@ class StorageProcess:
 
     def publish_status(self) -> None:
         """Write the storage process's status to shared memory for the `db_status` command."""
+        was_reached = self.database_set.was_reached
+        if was_reached or not self.process_context.predecessor_last_heartbeat_at:
+            publish_health_value(self.process_context.tables.periodic_task_runs, AWAITS_DATABASE_KEY, not was_reached)
         other_tables = self.write_interval_s_by_table.keys() - {LOCATION_TABLE_ID}
         is_loading = bool(self.database_set.loading_mirrors) and self.database_set.are_tables_loaded(other_tables)
         self.shared_status_buffer.write(
