@@ -314,16 +314,13 @@ def _nonce_issuer_node_id(request: bytes) -> int:
     return 0 if match is None else int(match[1], 16)
 
 
-def setup_anycast_router(
-    process_context: ChildProcessContext, worker: WorkerContext, existing_router: AnycastRouter | None = None
-) -> AnycastRouter | None:
+def setup_anycast_router(process_context: ChildProcessContext, worker: WorkerContext) -> AnycastRouter | None:
     """Create the object that passes SIP messages to the anycast node that has their transaction,
-    and connect it to the worker. On a reload, `existing_router` is reused. Return None if anycast
-    is not configured.
+    and connect it to the worker. Return None if anycast is not configured.
     """
     if not process_context.config.cluster.anycast:
         return None
-    router = existing_router or AnycastRouter(process_context, worker)
+    router = AnycastRouter(process_context, worker)
     router.recompute_via_header_prefixes()
     worker.send_to_anycast_peers = router.broadcast_message_to_peers
     worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] = router.on_sip_broadcast_from_peer

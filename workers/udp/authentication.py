@@ -400,27 +400,6 @@ def setup_database_access(
     return loader
 
 
-def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerContext) -> None:
-    """Apply a new configuration revision's `[auth]` settings to a worker."""
-    tables, settings = process_context.tables.access_control_tables, process_context.config.auth
-    if tables is None:
-        return
-    users, authentication = worker.features.get(UserLookup), worker.features.get(Authentication)
-    assert users is not None
-    users.user_cache = build_query_cache(settings, tables)
-    if authentication is None:
-        return
-    nonces = authentication.nonce_issuer
-    nonces.lifetime_ms, nonces.binds_nonce_to_source = (settings.nonce_lifetime * 1_000, settings.bind_source)
-    worker.features[Authentication] = Authentication(
-        auth_rules_from_config(process_context),
-        nonces,
-        authentication.used_nonces,
-        users,
-        authentication.challenge_watch,
-    )
-
-
 def create_nonce_issuer(process_context: ChildProcessContext, settings: AuthSettings) -> DigestNonceIssuer:
     """Create a worker's digest nonce generator. Its nonces never collide with those of another worker."""
     return DigestNonceIssuer(

@@ -1,4 +1,4 @@
-"""Builds a worker's configuration-dependent objects for a reload, and then installs them all at once."""
+"""Applies a configuration revision to a new worker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import create_ban_manager, create_flood_guard
-from workers.runtime.dialogs import dialog_tracking_settings_from_config
 from workers.runtime.features import FeatureResources, install_policy, install_reloadable_features
 from workers.settings.registrar_rules import (
     advertised_addresses,
@@ -18,7 +17,6 @@ from workers.settings.registrar_rules import (
     local_host_names,
 )
 from workers.udp.anycast import setup_anycast_router
-from workers.udp.authentication import apply_auth_settings
 from workers.udp.ip_routes import create_listener_selector
 from workers.udp.overload import build_overload_rules
 
@@ -30,10 +28,9 @@ if TYPE_CHECKING:
 
 
 class PreparedWorkerConfig:
-    """The policy and the configuration-dependent objects that a worker uses after a reload.
+    """The policy and the configuration-dependent objects of a worker.
 
-    They are all built first, so that an error leaves the running configuration untouched;
-    `apply_to_worker` then installs them.
+    The worker's context is created with some of them, and `apply_to_worker` installs the rest.
     """
 
     def __init__(self, process_context: ChildProcessContext, policy_script: RoutingScript) -> None:
@@ -45,11 +42,8 @@ class PreparedWorkerConfig:
         self.flood_guard = create_flood_guard(process_context, self.ban_manager)
 
     def apply_to_worker(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
-        """Switch a worker and its event loop to the settings and policy handlers of this version of
-        the configuration.
-        """
+        """Install the settings and the policy's handlers in a worker and its event loop."""
         process_context, config = self.process_context, self.process_context.config
-        worker.server_identity, worker.registrar.rules = self.server_identity, self.registrar_rules
         tables = process_context.tables
         resources = FeatureResources(process_context.secret, tables.rate_limits, tables.script_tables)
         install_reloadable_features(worker, config, resources)
@@ -61,12 +55,9 @@ class PreparedWorkerConfig:
         services.bans = self.ban_manager
         services.custom_counters = PolicyCounters(process_context.tables.policy_counters, config.metrics.counters)
         loop.set_flood_guard(self.flood_guard)
-        anycast_router = setup_anycast_router(process_context, worker, loop.sockets[0].anycast_router)
+        anycast_router = setup_anycast_router(process_context, worker)
         for sock in loop.sockets:
             sock.anycast_router = anycast_router
-        if worker.dialog_tracker is not None:
-            worker.dialog_tracker.store.rules = dialog_tracking_settings_from_config(process_context)
-        apply_auth_settings(process_context, worker)
 
 
 def _peer_hosts(process_context: ChildProcessContext) -> set[bytes]:

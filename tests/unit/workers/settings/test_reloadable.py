@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from proxy.limits.source_keys import parse_source_key
 from proxy.sip.digest_algorithms import MD5
 from tests.support.features.digest_auth import AuthWorld
 from tests.support.workers.changed_settings import IDLE_LOOP, with_setting
+from tests.support.workers.udp_worker import Harness
 from workers.settings.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
@@ -148,16 +150,13 @@ def test_every_reloadable_setting_is_covered():
 @pytest.mark.parametrize(
     ("changed", "seen"), APPLIED_BY_WORKER.items(), ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER]
 )
-def test_worker_applies_reloaded_setting(changed, seen, context, config, tmp_path):
+def test_worker_applies_reloaded_setting(changed, seen, context, config):
     section, name, value = changed
     read_value, expected = seen
-    (tmp_path / "world").mkdir()
-    node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
-    context.listeners = node.listeners
     results = []
     for context.config in (config, with_setting(config, section, name, value)):
-        PreparedWorkerConfig(context, node.script).apply_to_worker(node.worker, IDLE_LOOP)
-        results.append(read_value(node.worker))
+        with ExitStack() as stack:
+            results.append(read_value(Harness(context, stack).worker.worker_context))
     assert results[1] == expected != results[0]
 
 

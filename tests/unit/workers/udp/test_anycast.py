@@ -288,17 +288,6 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
     assert node.receive(node.flow.phones["alice"].cancel().replace(b"\r\n", password, 1)) == 1
 
 
-def test_reload_keeps_announced_invites_and_uses_new_via(node):
-    alice, before = node.flow.phones["alice"], node.anycast_router
-    before.on_sip_broadcast_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
-    node.world.worker.server_identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
-    assert setup_anycast_router(before.process_context, node.world.worker, before) is before, (
-        "neighbouring workers share the router"
-    )
-    assert node.receive(alice.cancel()) == 1
-    assert node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
-
-
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
     monkeypatch.setattr(siblings, "MAX_REMEMBERED_INVITE_OWNERS", 2)
     alice = node.flow.phones["alice"]
