@@ -70,9 +70,11 @@ class SharedByteString:
         """Return the stored bytes, or b"" if nothing has been written yet."""
         for _ in range(_MAX_READ_ATTEMPTS):
             serial = self.arena.u32(_WRITE_COUNT_OFFSET)
+            if not serial:
+                break
             offset = _DOUBLE_BUFFER_OFFSET + (serial & 1) * self.buffer_bytes
             length = self.arena.u32(offset)
-            if serial and length <= self.buffer_bytes - 16:
+            if length <= self.buffer_bytes - 16:
                 text = self.arena.copy(offset + 16, length)
                 if self.arena.u64(offset + 8) == hash64(text, serial):
                     return text

@@ -225,11 +225,12 @@ class RollingWorkerRestart:
         """
         old, new = self.serving_generation, self.starting_generation
         assert new is not None
-        self._supervisor_resources.bind_sockets(len(new.slots))
+        self._supervisor_resources.bind_sockets()
         self._supervisor_resources.tables.worker_by_call_id_shard.distribute_shards([slot.index for slot in new.slots])
         for slot in new.slots:
             self._worker_table.set_command(slot.index, command)
         self.publish_worker_commands()
+        self._supervisor_resources.steer_calls(len(new.slots))  # slow, so not while no worker reads
         self._supervisor_resources.store_sockets_in_systemd()
         ringing_s = self._supervisor_resources.config.limits.timer_c_seconds
         deadline = now + ringing_s + _DRAIN_TIME_BEYOND_TIMER_C_S

@@ -221,8 +221,9 @@ class Supervisor:
         """Fork all child processes at startup.
 
         The processes that the SIP workers depend on are forked first, then the workers, then the
-        rest.
+        rest. The workers' modules are imported before, because the other processes need many of them.
         """
+        self.worker_generations.serving_generation.slots[0].spec.load_entry_point()
 
         def start_order(slot: ChildProcessSlot) -> int:
             return 0 if slot.spec.starts_before_workers else 1 if slot.spec.reads_sip_udp_sockets else 2

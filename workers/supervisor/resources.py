@@ -31,7 +31,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.slots import ChildProcessSlot, WorkerGeneration
+from workers.supervisor.slots import ChildProcessSlot, WorkerGeneration, WorkerGenerationState
 from workers.supervisor.sockets import ReuseportSocketGroup, fd_store_name, open_socket_group
 from workers.supervisor.steering import attach_call_id_steering
 from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
@@ -213,17 +213,16 @@ class SupervisorResources:
         for index in worker_indexes:
             self.tables.prepare_worker_slot(index, self.config.node.runtime_dir, workers.inbox_bytes)
 
-    def bind_sockets(self, worker_count: int) -> None:
-        """Bind the UDP sockets that were created for additional workers.
-
-        Also update the BPF program with which the kernel distributes datagrams among the workers by
-        Call-ID.
-        """
+    def bind_sockets(self) -> None:
+        """Bind the UDP sockets that were created for additional workers."""
         for group in self.reuseport_groups_by_endpoint.values():
             try:
                 group.bind()
             except OSError as error:
                 self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
+
+    def steer_calls(self, worker_count: int) -> None:
+        """Update the BPF program with which the kernel distributes datagrams among the workers by Call-ID."""
         attach_call_id_steering(self.reuseport_groups_by_endpoint.values(), worker_count, self.log)
 
     def close_unused_sockets(self, endpoints_in_use: set[Endpoint]) -> None:
@@ -253,6 +252,8 @@ class SupervisorResources:
         )
         process_counters = self.tables.process_table.counters(slot.row)
         generation = next(item for item in generations if slot.generation in {0, item.number})
+        if generation.state is WorkerGenerationState.PREPARING:  # loading the policy must not starve the old workers
+            priority.restore_priority(self.child_nice_value)
         sockets = self._worker_socket_fds(slot, generation, 0)
         neighbours = self._worker_socket_fds(slot, generation, 1)
         self._close_sockets_except(set(chain(*sockets, *neighbours)))

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from proxy.errors import SocketError
@@ -36,6 +36,9 @@ class ReuseportSocketGroup:
     fds: list[int]
     receive_buffer_bytes: int
     bound_socket_count: int
+    steered_worker_count: int = field(
+        default=0, compare=False
+    )  # of the steering program that this process has attached
 
     def ensure_socket_count(self, count: int) -> None:
         """Create unbound sockets until the group has at least `count`."""

@@ -191,7 +191,9 @@ def attach_call_id_steering(groups: Iterable[ReuseportSocketGroup], worker_count
     """
     for group in groups:
         try:
-            _attach_steering_program(group.fds[0], worker_count)
+            if group.steered_worker_count != worker_count:
+                _attach_steering_program(group.fds[0], worker_count)
+                group.steered_worker_count = worker_count
         except OSError as error:  # workers then pass on the messages they do not own
             log.warning("kernel Call-ID steering unavailable", reason=error.strerror)
 

@@ -2,7 +2,8 @@
 
 The supervisor runs at raised priority, and so does a child until it is ready. Replacing a worker
 needs only a few milliseconds of CPU time. At normal priority on a busy machine it would take a
-tenth of a second, and calls would wait that long.
+tenth of a second, and calls would wait that long. Workers that start beside serving ones run at
+normal priority.
 
 The processes for connections (`streams`), databases (`storage`) and HTTP requests (`lookups`) do
 not preempt other processes when they are woken. Neither do workers under high load. They wait for

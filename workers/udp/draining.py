@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.sip.scanner import datagram_call_id_hash
+from proxy.transaction.census import TransactionCensus
 from proxy.transaction.layer import QueuedOutgoingDatagram, TransactionLayer
 
 
@@ -16,9 +17,8 @@ class DrainingCallRegistry:
     def __init__(self, published: CallIdsOfDrainingWorker, transaction_layer: TransactionLayer) -> None:
         self.shared_call_id_hash_set = published
         self.transaction_layer = transaction_layer
-        self.published_call_id_hashes: set[int] = set()
-        for call_id_hash in transaction_layer.call_id_hashes_of_transactions():
-            self.announce_call_to_new_workers(call_id_hash)
+        calls = TransactionCensus(transaction_layer, lists_calls=True).call_id_hashes
+        self.published_call_id_hashes = set(filter(published.add, calls))
 
     def announce_call_to_new_workers(self, call_id_hash: int) -> None:
         """Tell the new workers that this draining worker still handles a call.
@@ -45,7 +45,8 @@ class DrainingCallRegistry:
 
         The new workers then stop passing messages of those calls to this worker.
         """
-        ended = self.published_call_id_hashes - self.transaction_layer.call_id_hashes_of_transactions()
+        calls = TransactionCensus(self.transaction_layer, lists_calls=True).call_id_hashes
+        ended = self.published_call_id_hashes - calls
         for call_id_hash in ended:
             self.shared_call_id_hash_set.remove(call_id_hash)
         self.published_call_id_hashes -= ended

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.features.new_bindings.replication_wait import NewBindingWait
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from proxy.transaction.states import TransactionState
+from proxy.transaction.census import TransactionCensus
 from workers.system.descriptors import EPOLLEXCLUSIVE
 from workers.udp.draining import DrainingCallRegistry
 from workers.udp.shutdown import (
@@ -40,6 +40,8 @@ _HEARTBEAT_INTERVAL_MS: Final = 100
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
 _TYPICAL_RESTART_S: Final = 1.0  # requests have piled up for this long when a worker starts
+_MANY_TRANSACTIONS: Final = 5_000  # too many to count at every heartbeat
+_SLOW_CENSUS_S: Final = 1.0
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
 _COMMANDS_THAT_START_DRAINING: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES})
 
@@ -72,6 +74,7 @@ class WorkerLifecycle:
         # times of the shutdown command and the last final INVITE response
         self.stopping_since = self.last_final_invite_response_at = 0.0
         self.must_senders_fail_over = False  # during the shutdown
+        self.census, self.census_at = TransactionCensus(self.worker.transaction_layer), 0.0
         self.pending_invite_count = 0  # INVITEs without a final response
         # called when rejecting starts or stops
         self.on_request_rejection_change = on_request_rejection_change
@@ -127,11 +130,11 @@ class WorkerLifecycle:
         if command is WorkerCommand.EXIT:
             self._set_sockets_to_read([])  # systemd keeps the queued datagrams for the next server
             return False
-        if self.current_supervisor_command is not WorkerCommand.SERVE:
-            self._report_drain_progress()
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
             self.worker_table.acknowledge_supervisor_commands(self.worker_index, version)
+        if command is not WorkerCommand.SERVE:  # afterwards, because new workers wait for the acknowledgement
+            self._report_drain_progress()
         return True
 
     def _start_serving(self) -> None:
@@ -213,6 +216,9 @@ class WorkerLifecycle:
 
     def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
+        layer = self.worker.transaction_layer
+        if layer.capacity_slots_used < _MANY_TRANSACTIONS or self.worker.now >= self.census_at + _SLOW_CENSUS_S:
+            self.census, self.census_at = TransactionCensus(layer), self.worker.now
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_acks_or_retransmissions()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
@@ -234,7 +240,7 @@ class WorkerLifecycle:
         return (
             worker.pending_policy_operations.count
             + delayed_count
-            + (worker.transaction_layer.count_pending_transactions() if counts_transactions else 0)
+            + (self.census.pending_count if counts_transactions else 0)
         )
 
     def expects_acks_or_retransmissions(self) -> bool:
@@ -246,12 +252,7 @@ class WorkerLifecycle:
             return bool(len(layer.server_transactions) + len(layer.client_transactions))
         if worker.now - self.stopping_since >= SHUTDOWN_RESPONSE_WAIT_S + SHUTDOWN_ACK_WAIT_S:
             return False  # on a busy node, some call has always just been answered
-        open_invites = [
-            transaction
-            for transaction in layer.server_transactions.list_by_method("INVITE")
-            if transaction.state < TransactionState.COMPLETED
-        ]
-        previous_count, self.pending_invite_count = self.pending_invite_count, len(open_invites)
+        previous_count, self.pending_invite_count = self.pending_invite_count, self.census.pending_invite_count
         if self.pending_invite_count < previous_count:
             self.last_final_invite_response_at = worker.now
         return (

@@ -13,6 +13,7 @@ import time
 from contextlib import suppress
 from functools import partial
 
+import proxy.api.public.handlers  # noqa: F401 - policies need it, and so all workers inherit it from the supervisor
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.api.worker import create_worker_context

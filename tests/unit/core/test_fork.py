@@ -24,6 +24,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
+from proxy.transaction.census import TransactionCensus
 from tests.support.calls.bench import register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.features.gateway_calls import callee_sends
@@ -326,7 +327,7 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    assert kit.world.layer.call_id_hashes_of_transactions() == {
+    assert TransactionCensus(kit.world.layer, True).call_id_hashes == {
         hash_call_id(datagram.message.call_id) for datagram in sent
     }
     kit.answer(sent[-1], 200)

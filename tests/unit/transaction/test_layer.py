@@ -9,6 +9,7 @@ from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
+from proxy.transaction.census import TransactionCensus
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
 from proxy.transaction.states import TransactionCounterId, TransactionEvent, TransactionMatchResult, TransactionState
 from proxy.transaction.timers import TimerConfig
@@ -311,7 +312,7 @@ def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
     bench.receive(response_message(200, "BYE"))
-    assert bench.layer.call_id_hashes_of_transactions() == {4711}
+    assert TransactionCensus(bench.layer, True).call_id_hashes == {4711}
 
 
 def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
@@ -365,13 +366,14 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench = Bench()
     bench.call()
     bench.serve()
-    assert (bench.layer.count_pending_transactions(), bench.layer.call_id_hashes_of_transactions()) == (
+    assert TransactionCensus(bench.layer).pending_invite_count == 1
+    assert (TransactionCensus(bench.layer).pending_count, TransactionCensus(bench.layer, True).call_id_hashes) == (
         2,
         {hash_call_id(b"c1")},
     )
     bench.respond(486)
     bench.receive(response_message(486))
-    assert (bench.layer.count_pending_transactions(), len(bench.layer.all_transactions())) == (0, 2)
+    assert (TransactionCensus(bench.layer).pending_count, len(bench.layer.all_transactions())) == (0, 2)
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])

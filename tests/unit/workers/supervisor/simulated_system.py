@@ -170,7 +170,10 @@ class FakeResources:
     def close_unused_sockets(self, used: Any) -> None:
         self.used = used
 
-    def bind_sockets(self, workers: int) -> None:
+    def bind_sockets(self) -> None:
+        pass
+
+    def steer_calls(self, workers: int) -> None:
         self.done["read by"] = workers
 
     def wake_all_children(self) -> None:

@@ -330,6 +330,7 @@ class MemoryFaultInjector:
             "open_worker_sockets_and_files",
             "close_unused_sockets",
             "bind_sockets",
+            "steer_calls",
             "store_sockets_in_systemd",
             "open_stop_eventfd",
         ):

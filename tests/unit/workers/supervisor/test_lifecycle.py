@@ -41,6 +41,7 @@ RECORDED_RESOURCE_METHODS = (
     "open_worker_sockets_and_files",
     "close_unused_sockets",
     "bind_sockets",
+    "steer_calls",
     "store_sockets_in_systemd",
     "wake_all_children",
 )

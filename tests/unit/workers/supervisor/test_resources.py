@@ -185,7 +185,8 @@ def test_kernel_steers_calls_to_owner_for_any_worker_count(resources):
         for workers in (3, 2, 4):
             if workers != resources.config.workers.udp:
                 resources.open_worker_sockets_and_files(endpoints, [*range(3, 3 + workers)])
-                resources.bind_sockets(workers)
+                resources.bind_sockets()
+                resources.steer_calls(workers)
             for (endpoint, group), sent in product(resources.reuseport_groups_by_endpoint.items(), messages):
                 phone.sendto(sent, (endpoint.host, endpoint.port))
                 assert os.read(group.fds[datagram_call_id_hash(sent) % SHARD_COUNT % workers], 999) == sent
@@ -199,7 +200,7 @@ def test_socket_failure_for_more_workers_gives_readable_error(resources, tmp_pat
     resources.open_worker_sockets_and_files([endpoint], [3, 4, 5, 6])
     with socket.socket(fileno=os.dup(group.fds[3])) as fourth:
         fourth.bind(("127.0.0.1", 0))  # a socket cannot be bound twice
-    resources.bind_sockets(4)
+    resources.bind_sockets()
     assert "cannot bind socket" in (tmp_path / "log").read_text()
     monkeypatch.setattr(socket, "SOCK_DGRAM", 99)  # an invalid socket type
     with pytest.raises(SipherdError, match=f"udp {endpoint} cannot be bound"):

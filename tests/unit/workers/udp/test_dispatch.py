@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -236,10 +235,11 @@ def test_expired_messages_are_not_retried(context):
     assert lost == 1 + MAX_MESSAGES_AWAITING_RETRY + 1
 
 
-def test_draining_worker_keeps_calls_it_sent_requests_in():
+def test_draining_worker_keeps_calls_it_sent_requests_in(monkeypatch):
     draining_calls, live = CallIdsOfDrainingWorker.create(), {5, 6}
-    layer: Any = SimpleNamespace(call_id_hashes_of_transactions=lambda: set(live))
-    publisher = DrainingCallRegistry(draining_calls, layer)
+    census = SimpleNamespace(call_id_hashes=live)
+    monkeypatch.setattr("workers.udp.draining.TransactionCensus", lambda *_, **__: census)
+    publisher = DrainingCallRegistry(draining_calls, None)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
     publisher.publish_call_ids_of_outgoing_messages(

@@ -58,7 +58,6 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
-from proxy.transaction.states import TransactionState
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.dns_server import DnsServer
@@ -319,17 +318,11 @@ def test_ready_worker_stands_by_until_next_command(context, tmp_path, command, s
 # -- Unfinished work at shutdown ------------------------------------------------------------------
 
 
-def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
-    """Return a lifecycle with INVITEs in these states that rejects new requests from t = 100."""
-    invites = [SimpleNamespace(state=state) for state in states]
-    servers = SimpleNamespace(list_by_method=lambda method: invites)
-    layer = SimpleNamespace(
-        server_transactions=servers,
-        count_pending_transactions=lambda: sum(invite.state < TransactionState.COMPLETED for invite in invites),
-    )
+def stopping(ringing: int) -> WorkerLifecycle:
+    """Return the lifecycle of a worker with this many ringing calls, whose server stops at t = 100."""
     worker = SimpleNamespace(
         now=100.0,
-        transaction_layer=layer,
+        transaction_layer=None,
         features=FeatureRegistry(),
         pending_policy_operations=SimpleNamespace(count=0),
     )
@@ -340,7 +333,8 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
         0.0,
         0,
     )
-    return lifecycle, invites
+    lifecycle.census = SimpleNamespace(pending_count=ringing, pending_invite_count=ringing)
+    return lifecycle
 
 
 def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
@@ -368,7 +362,7 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
 
 
 def test_answered_calls_are_no_unfinished_work():
-    lifecycle, _ = stopping([TransactionState.ACCEPTED, TransactionState.COMPLETED])
+    lifecycle = stopping(0)
     assert (lifecycle.count_unfinished_requests(), lifecycle.expects_acks_or_retransmissions()) == (0, False)
     lifecycle.worker.features[DelayedRegisterResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
     assert lifecycle.count_unfinished_requests() == 1, "a REGISTER that waits for the database counts"
@@ -376,14 +370,13 @@ def test_answered_calls_are_no_unfinished_work():
     assert lifecycle.count_unfinished_requests() == 3, "a policy's pending lookups count too"
 
 
-@pytest.mark.parametrize("state", [TransactionState.ACCEPTED, TransactionState.COMPLETED])
-def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
-    lifecycle, invites = stopping([TransactionState.PROCEEDING])
+def test_the_ack_of_a_call_that_was_just_answered_is_waited_for():
+    lifecycle = stopping(1)
     assert not lifecycle.expects_acks_or_retransmissions()
     lifecycle.worker.now, lifecycle.worker_table.is_stopping = 103.5, False
     assert lifecycle.count_unfinished_requests() == 1, "a draining worker waits for as long as the call rings"
     lifecycle.worker_table.is_stopping = True
-    invites[0].state = state
+    lifecycle.census = stopping(0).census
     assert lifecycle.expects_acks_or_retransmissions()
     assert lifecycle.count_unfinished_requests() == 0
     lifecycle.worker.now += SHUTDOWN_ACK_WAIT_S / 2

@@ -1,0 +1,16 @@
+cimport cython
+
+from proxy.sip.scanner cimport datagram_call_id_hash
+from proxy.transaction.layer cimport Transaction
+from proxy.transaction.matching cimport TransactionTable
+from proxy.transaction.timers cimport prefetch_item
+
+cdef int _STATE_COMPLETED
+cdef Py_ssize_t _PREFETCH_DISTANCE
+
+@cython.final
+cdef class TransactionCensus:
+    cdef readonly Py_ssize_t pending_count, pending_invite_count
+    cdef readonly set call_id_hashes
+    @cython.locals(buckets=list, index=Py_ssize_t, transaction=Transaction)
+    cdef _scan(self, TransactionTable table, bint is_server, bint lists_calls)
