@@ -36,9 +36,7 @@ class ReuseportSocketGroup:
     fds: list[int]
     receive_buffer_bytes: int
     bound_socket_count: int
-    steered_worker_count: int = field(
-        default=0, compare=False
-    )  # of the steering program that this process has attached
+    steered_worker_count: int = field(default=0, compare=False)  # of the program that this process has attached
 
     def ensure_socket_count(self, count: int) -> None:
         """Create unbound sockets until the group has at least `count`."""
