@@ -271,6 +271,7 @@ async def record(seconds):
     file.write("call ")
 
 async def background(seconds):
+    logging.getLogger("handler").warning("started")
     record(seconds)
 """
 
@@ -286,5 +287,6 @@ def test_reload_and_stop_lose_nothing_that_a_task_has_written(make_server):
     ask(server, "background.0.5"), ask(server, "background.100")
     wait_for(lambda: 'logging.info logger=root message="sleeps for\\n100"' in server.log)
     assert server.stop() == 0
+    assert "logging.warning logger=handler message=started" in server.log
     journals = [gzip.decompress(path.read_bytes()) for path in server.directory.glob("journal-*")]
     assert (journals, " error " in server.log) == ([b"call closed thread atexit"] * 2, False)

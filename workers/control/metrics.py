@@ -565,7 +565,7 @@ class MetricsEndpoint(HttpEndpoint):
             host = dict(request.headers).get(b"host", b"")
             check_host_header(host, own_host_names(self._process_context.config))
 
-    async def handle_request(self, path: bytes, body: bytes = b"", method: bytes = b"GET") -> HttpResponse:
+    async def handle_request(self, path: bytes) -> HttpResponse:
         """Respond to a request for the metrics or to a health probe."""
         if path != _METRICS_PATH:
             is_ok, reason = self._evaluate_probe(path)

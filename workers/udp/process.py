@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import select
+import sys
 import time
 from contextlib import suppress
 from functools import partial
@@ -654,6 +655,10 @@ def run(process_context: ChildProcessContext) -> int:
     allocator.install_object_allocator()
     collector = CycleCollector()  # before the policy is loaded, because its data may become garbage
     worker = UdpWorker(process_context, SystemPoller)
+    if "logging" in sys.modules:  # otherwise the policy does not use it
+        from workers.runtime.python_logging import redirect_python_logging
+
+        redirect_python_logging(worker.policy_script, process_context.log)
     worker.schedule_garbage_collection(collector)
     wait_for_storage_ready(process_context)
     return run_with_memory_reserve(worker.serve, process_context.config.workers.memory_mb)
