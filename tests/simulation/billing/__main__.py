@@ -30,6 +30,7 @@ def main() -> int:
     parser.add_argument("--operator", action="store_true", help="add restores, resizes, rotations and new node IDs")
     parser.add_argument("--whole-nodes", action="store_true", help="use two nodes with two workers each, over UDP")
     parser.add_argument("--failing-writes", action="store_true", help="let dialog writes fail, in plain Python")
+    parser.add_argument("--moves", action="store_true", help="let the phones change their addresses")
     options = parser.parse_args()
     if options.failing_writes:
         sys.meta_path.insert(0, PurePythonImportFinder())
@@ -57,6 +58,7 @@ def run_seeds(options: argparse.Namespace) -> int:
                 Scenario(seed, *combinations[seed % len(combinations)]) if combinations else Scenario.from_seed(seed)
             )
             scenario = scenario._replace(has_failing_writes=options.failing_writes)
+            scenario = scenario.with_moves() if options.moves else scenario
             run = simulation(scenario, Path(directory), options.trace)
             if violations := run.run():
                 print(f"{tuple(run.scenario)}: {'; '.join(violations)}", flush=True)

@@ -48,6 +48,7 @@ class Network(ABC):
     def __init__(self, scheduler: Scheduler, misbehaviour: Misbehaviour, is_tracing: bool) -> None:
         self.scheduler, self._misbehaviour, self._is_tracing = scheduler, misbehaviour, is_tracing
         self.parties: dict[str, Party] = {}  # by IP address
+        self.abandoned_hosts: set[str] = set()  # which phones have left; they drop everything
         self.problems: list[str] = []
         self.deliveries: list[Delivery] = []
 
@@ -229,16 +230,19 @@ class WorkerNetwork(Network):
             self._deliver_to_party(party, message)
             return
         self._trace_message(f"no party at {address.hostport_with_uri_params.decode()} gets", data)
-        if not (party is not None and party.is_offline) and not (
-            host == DEAD_IP and self._may_try_any_address(message)
-        ):
+        is_away = host in self.abandoned_hosts or (party is not None and party.is_offline)
+        if not is_away and not (host == DEAD_IP and self._may_try_any_address(message)):
             self.problems.append(f"{message.start_line} is sent to {address.hostport_with_uri_params.decode()}")
         if needs_response(message) and host == ACCOMPLICE_IP:
             self._deliver_to_node(respond_as_accomplice(message), address, listener)
-        elif needs_response(message) and address.transport:
+        elif needs_response(message) and address.transport and not self._is_open(address):
             self.node.set_time(self.scheduler.now)
             on_request_send_failed(self.node.worker, data)
             self.flush()
+
+    def _is_open(self, address: Address) -> bool:
+        """Return True for a connection whose loss the server has not noticed."""
+        return bool(address.flow) and self.node.worker.open_connection_tables.is_open(address.flow)
 
     def _may_try_any_address(self, request: ReceivedSipMessage) -> bool:
         """Return False if a request belongs to the server that has answered or challenged the call."""

@@ -30,7 +30,7 @@ from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.testing.policy_kit import FakeUsers, enable_authentication
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
-ALICE, BOB = f"{SUBSCRIBER_PREFIX}01", f"{SUBSCRIBER_PREFIX}02"
+ALICE, BOB, EVE = (f"{SUBSCRIBER_PREFIX}0{number}" for number in (1, 2, 3))
 TRUNK_HOSTS: Final = {"north": 51, "south": 52, "box": 53}  # the last part of each IP address
 CALL_LIMIT: Final = 2  # of each user, in docs/provider.md
 HIDING_CALLS: Final = {"contact": "hide_topology()", "call-id": "hide_topology(call_id=True)", "b2bua": "b2bua()"}
@@ -106,7 +106,7 @@ class Node(FakeWorker):
     def _configure_worker(self) -> None:
         config, directory, sites = _load_config(), self._directory, self._sites
         self.worker.open_connection_tables = FlowTables([self.flows])
-        enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB), PASSWORD)), config, directory)
+        enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB, EVE), PASSWORD)), config, directory)
         FakeGateways(self, describe_gateway_sets(sites), {})
         self.sweep = _Sweep(self)
 

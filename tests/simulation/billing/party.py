@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from loadtests.phones.wire import ReceivedSipMessage
-from loadtests.reliability.ledger.agent import Leg, Transaction, UserAgent
+from loadtests.reliability.ledger.agent import DOMAIN, Leg, ResponseHandler, Transaction, UserAgent
 from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.sip.address import Address
 from tests.simulation.billing.node import trunk_name
@@ -50,10 +50,43 @@ class Party(UserAgent):
         self.ignores_cancel = False
         self._last_ringing: ReceivedSipMessage | None = None
         self._initial_branches: set[str] = set()
+        self.is_bystander = False  # it takes part in no call
+        self._device_name = self._instance_parameter = ""
+        self._registrations: dict[str, Leg] = {}
 
     @property
     def legs(self) -> list[Leg]:
         return [*self._legs.values()]
+
+    def keep_identity(self, name: str, has_instance: bool) -> None:
+        """Register with a constant `+sip.instance`, or else with a constant Call-ID."""
+        self._device_name, self._instance_parameter = name, f';+sip.instance="<urn:uuid:{name}>"' * has_instance
+
+    def move(self, number: int, knows: bool) -> None:
+        """Change to another IP address, without closing the connection. Unless the phone `knows`, its Contact stays."""
+        self.host, self.connection = self.site.host(number), None
+        if knows:
+            self._hostport = f"{f'192.168.{number}.2' if self.site.network == 'nat' else self.host}:{self.site.port}"
+            self.contact_uri = f"sip:{self.user}@{self._hostport}{self.site.uri_parameter}"
+            self._contact = f"Contact: <{self.contact_uri}>\r\n"
+
+    def register(self, on_response: ResponseHandler, expires_s: int = 3_600) -> None:
+        self.register_as(self.user, on_response, expires_s)
+
+    def register_as(self, user: str, on_response: ResponseHandler, expires_s: int = 3_600) -> None:
+        """Register a contact for any user, with this party's own credentials."""
+        leg = self._new_leg(f"<sip:{user}@{DOMAIN}>", f"sip:{DOMAIN}")
+        if self._device_name and not self._instance_parameter:
+            leg = self._registrations.setdefault(user, replace(leg, call_id=self._device_name))
+        self.send_request(leg, "REGISTER", on_response, f"Expires: {expires_s}\r\n")
+
+    def _new_unique_id(self) -> str:
+        return "x" * self.is_bystander + super()._new_unique_id()
+
+    def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
+        data = super()._build_request(leg, method, cseq, headers)
+        contact = f"Contact: <{self.contact_uri}>{self._instance_parameter}\r\n"
+        return data.replace(self._contact.encode(), contact.encode()) if method == "REGISTER" else data
 
     def redirect(self, leg: Leg, uri: str) -> None:
         """Respond 302 to an incoming call."""

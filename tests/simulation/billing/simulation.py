@@ -13,7 +13,8 @@ from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import LANDLINE_PREFIX
 from tests.simulation.billing.ledger import Ledger
 from tests.simulation.billing.misbehaviour import PING_INTERVAL_S, Misbehaviour
-from tests.simulation.billing.network import Network, WorkerNetwork
+from tests.simulation.billing.moves import MOVES, Moves
+from tests.simulation.billing.network import Network, WorkerNetwork, needs_response
 from tests.simulation.billing.node import ALICE, BOB, CALL_LIMIT, HIDING_CALLS, TRUNK_HOSTS, Node
 from tests.simulation.billing.party import Party
 from tests.simulation.billing.sites import PHONE_NETWORKS, TRANSPORTS, TRUNK_NETWORKS, Site
@@ -61,6 +62,7 @@ class Scenario(NamedTuple):
     ending: str
     trouble: str
     has_failing_writes: bool = False
+    move: str = ""  # one of `MOVES`
 
     @classmethod
     def from_seed(cls, seed: int) -> Scenario:
@@ -68,6 +70,11 @@ class Scenario(NamedTuple):
         rng = random.Random(seed)
         dimensions = DIMENSIONS | {"trouble": (*DIMENSIONS["trouble"], "phone", "phone", "both")}
         return cls(seed, *map(rng.choice, dimensions.values()))
+
+    def with_moves(self) -> Scenario:
+        """Add a way in which the phones move. Only one in four runs keeps its trouble, which may excuse a lost call."""
+        rng = random.Random(f"move {self.seed}")
+        return self._replace(move=rng.choice([*MOVES]), trouble=rng.choice(("", "", "", self.trouble)))
 
 
 class Simulation:
@@ -87,6 +94,8 @@ class Simulation:
         self.trunks[0].requires_auth_for_calls = self._random.random() < 0.5
         phone_site = Site(scenario.phone_transport, scenario.phone_network)
         self.alice, self.bob = (self._add_party("phone", user, phone_site, 10 + int(user[-1])) for user in (ALICE, BOB))
+        rng = random.Random(f"moves {scenario.seed}")
+        self.moves = Moves(scenario.move, self.network, [self.alice, self.bob], rng) if scenario.move else None
 
     def _choose_sites(self) -> dict[str, Site]:
         scenario = self.scenario
@@ -118,6 +127,8 @@ class Simulation:
             self._interrupt()
             self._send_mid_call_request(leg)
         self._interrupt()
+        if self.scenario.feature != "cancelled" and len(self.list_connected_legs()) < 2:
+            self.network.problems.append("the call has ended too early")
         self._end_call()
         if self.scenario.feature == "many calls":  # whatever the end of the first call has freed
             self._dial_beyond_limit()
@@ -141,6 +152,8 @@ class Simulation:
     def register(self) -> None:
         for phone in (self.alice, self.bob) if self.scenario.feature in ("transferred in", "parked") else (self.alice,):
             phone.register(lambda *_: None)
+        if self.moves:
+            self.moves.move_bystanders()
         self.wait(0.1)
 
     def _interrupt(self) -> None:
@@ -152,6 +165,14 @@ class Simulation:
             for party in self.network.parties.values():
                 self.network.disconnect(party)
             self.register()
+        if self.moves:
+            self.moves.move_between_steps(self.wait)
+
+    def _let_ring(self) -> None:
+        self.wait(0.5)
+        if self.moves:
+            self.moves.move_while_ringing()
+        self.wait(0.5)
 
     # -- the steps -----------------------------------------------------------------------------------------------------
 
@@ -159,7 +180,7 @@ class Simulation:
         caller, number, transfer_target = FEATURES[self.scenario.feature]
         south = self.trunks[1]
         leg = self.alice.dial(number, DOMAIN) if caller == "alice" else south.dial(number, south.site.server)
-        self.wait(1)
+        self._let_ring()
         if self.scenario.feature == "cancelled":
             leg.agent.cancel(leg)
         elif caller == "alice" and self.misbehaviour.strikes(self.alice, 0.15):
@@ -171,7 +192,8 @@ class Simulation:
             self.alice.send_request(
                 own_leg, "REFER", lambda *_: None, f"Refer-To: <sip:{transfer_target}@{DOMAIN}>\r\n"
             )
-            self.wait(12)
+            self._let_ring()
+            self.wait(11)
         if self.scenario.feature == "parked":
             if leg.is_up:
                 self._send_mid_call_request(leg)
@@ -244,7 +266,12 @@ class Simulation:
             self.network.trace(f"CDR {cdr}")
         yield from Ledger(self.trunks, self.network.deliveries).audit(results.cdrs)
         yield from (f"error logged: {error}" for error in results.errors)
+        for each in self.network.deliveries:
+            if each.party.is_bystander and needs_response(each.message) and each.message.tag("to"):
+                yield f"another device of {each.party.user} gets {each.message.start_line}"
         if self.scenario.trouble not in CULPRITS:
+            legs = (leg for party in self.network.parties.values() for leg in party.legs)
+            yield from (f"{leg.agent.user} gets no ACK" for leg in legs if leg.end_cause == "no ACK")
             yield from () if self._has_failed_setup() else self.network.problems
             if results.dialog_count:
                 yield f"{results.dialog_count} dialogs are left"

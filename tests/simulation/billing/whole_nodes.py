@@ -39,11 +39,13 @@ class ClusterNetwork(Network):
 
     def _deliver_from_party(self, party: Party, data: bytes) -> None:
         self._trace_message(f"{party.user} sends", data)
-        self.nodes[0].receive_datagram(to_sockaddr(party.address), data)
+        self.nodes[0].receive_datagram(to_sockaddr((party.host, party.site.port)), data)
 
     def send_from_node(self, node: SimulatedNode, data: bytes, address: tuple[str, int]) -> None:
         message, party = ReceivedSipMessage(data), self.parties.get(address[0])
         self.last_message_at = self.scheduler.now
+        if address[0] in self.abandoned_hosts:
+            return
         if party is None or not node.has_address:
             self.problems.append(f"node {node.number} sends {message.start_line} to {address}")
             if address[0] == ACCOMPLICE_IP and needs_response(message):
