@@ -7,7 +7,7 @@ from proxy.registrar.tombstones cimport make_bindings_for_wildcard_contact
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.uri cimport Uri, parse_uri, uri_equal
 
-cdef int FLAG_BEHIND_NAT, SIP_PORT
+cdef int FLAG_BEHIND_NAT
 cdef bytes PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 
 
@@ -31,8 +31,6 @@ cdef int _remove_binding(BindingUpdate update, Binding binding) except -1
 cdef bint _is_removal_of_former_flow_contact(
     Binding binding, Uri uri, ParsedRegister registration
 ) except *
-@cython.locals(uri=Uri)
-cdef bytes _contact_hostport(bytes contact)
 @cython.locals(new=Binding, old=Binding)
 cdef int _remove_moved_instance_bindings(
     BindingUpdate update, ParsedRegister registration

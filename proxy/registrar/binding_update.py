@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage, RequestRejected
 from proxy.registrar.binding import Binding
+from proxy.registrar.devices import contact_hostport
 from proxy.registrar.layout import (
     FLAG_BEHIND_NAT,
     PUSH_TOKEN_FIELD,
@@ -150,17 +150,8 @@ def _is_removal_of_former_flow_contact(binding: Binding, uri: Uri, registration:
         return False
     if binding.call_id == registration.call_id and binding.cseq == registration.cseq:
         return True
-    origin = binding.path or binding.received or _contact_hostport(binding.contact)
+    origin = binding.path or binding.received or contact_hostport(binding.contact)
     return origin == (registration.path or registration.source.hostport_with_uri_params)
-
-
-def _contact_hostport(contact: bytes) -> bytes:
-    """Return the host and port of a contact URI."""
-    try:
-        uri = parse_uri(contact)
-    except BadMessage:
-        return contact  # added manually, without validation
-    return uri.hostport if uri.port else uri.hostport + b":%d" % SIP_PORT
 
 
 def _remove_moved_instance_bindings(update: BindingUpdate, registration: ParsedRegister) -> None:
@@ -177,7 +168,7 @@ def _remove_moved_instance_bindings(update: BindingUpdate, registration: ParsedR
                 old.reg_id == 0
                 and old.instance.lower() == new.instance.lower()
                 and not update.is_binding_updated(old)
-                and _contact_hostport(old.contact) != _contact_hostport(new.contact)
+                and contact_hostport(old.contact) != contact_hostport(new.contact)
             ):
                 if old.call_id == registration.call_id and old.cseq >= registration.cseq:
                     # a delayed request from the phone's previous address

@@ -65,6 +65,8 @@ PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.
 # hosts that the REGISTER passed (source_hosts.py)
 REGISTERED_FROM_HOSTS_FIELD: Final = b"registered_from"
 UPSTREAM_REGISTRAR_FIELD: Final = b"registrar"  # at an edge proxy, the gateway that accepted it (registrars.py)
+# when the device last changed its address, in Unix ms, and checksums of its former addresses (devices.py)
+MOVES_FIELD: Final = b"moves"
 
 # Values of `Target.uri_source_flags`, which says who supplied a target's URI. It is 0 if the policy
 # or

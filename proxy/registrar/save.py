@@ -10,6 +10,7 @@ from proxy.errors import BadMessage, LockTimeout, RequestRejected, ShmError
 from proxy.registrar.binding import LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_location_record
+from proxy.registrar.devices import record_moves
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     CALL_ID_STRING_INDEX,
@@ -239,6 +240,8 @@ class Registrar:
         if payload is None and not update.has_changes and has_excess_tombstones(self.location_table):
             # no space for the tombstone of a binding that only other nodes may have
             return _make_200_ok_result(registration, None, 0)
+        if stored and payload is not None and (update.added_count or update.address_changed_count):
+            record_moves(decode_bindings(payload), update.changed_bindings, registration.now_ms)
         version = 0 if payload is None else highest_replication_version(payload, count)
         version = self.record_version_clock.next_version(registration.now_ms, version)
         for binding in update.changed_bindings:
