@@ -805,6 +805,7 @@ class Fork(ResponseContext):
         client = branch.client_transaction
         if client is None or (branch.state != PROCEEDING and not client.address.flow):
             return
+        branch.follow_moved_phone(False)
         try:
             invite = parse(client.datagram)
             address = phone_address_after_reconnect(self.worker, invite, client.address)

@@ -13,6 +13,8 @@ from proxy.core.next_hop.flows cimport (
     filter_reachable_targets,
     party_address_after_reconnect,
 )
+from proxy.core.next_hop.moved_phones cimport find_moved_party, find_moved_phone
+from proxy.dialog.view cimport Party
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
@@ -27,6 +29,8 @@ cpdef Target target_for_request_uri(ForwardingState forwarding_state)
 cdef _set_nat_address(ForwardingState forwarding_state, Target target)
 @cython.locals(dialog=Dialog, routes=list, recipient=Party, hop=bytes)
 cdef bint _needs_leg_route(ForwardingState forwarding_state, Target target) except -1
+cdef _lead_to_party(WorkerContext worker, Target target, Party party)
+cdef _lead_to_device(Target target, object device)
 cdef _set_leg_route(ForwardingState forwarding_state, Target target)
 cpdef retarget_if_flow_closed(ForwardingState forwarding_state, Target target)
 @cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)

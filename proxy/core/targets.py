@@ -20,8 +20,15 @@ from proxy.core.next_hop.flows import (
     switch_target_to_reconnected_flow,
 )
 from proxy.core.next_hop.leg_route import LegRoute
+from proxy.core.next_hop.moved_phones import (
+    find_moved_party,
+    find_moved_phone,
+)
 from proxy.dialog.nat import host_of, is_private_address
 from proxy.dialog.validation import is_same_user_host_and_port
+from proxy.dialog.view import Party
+from proxy.registrar.binding import Binding
+from proxy.registrar.devices import device_address
 from proxy.registrar.layout import TARGET_FROM_SIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS_MASK
@@ -69,9 +76,22 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
 def _set_nat_address(forwarding_state: ForwardingState, target: Target) -> None:
     dialog = forwarding_state.dialog
     if dialog is not None and dialog.has_leg() and is_same_user_host_and_port(dialog.recipient().contact, target.uri):
-        target.received = dialog.recipient().nat_address
+        _lead_to_party(forwarding_state.worker, target, dialog.recipient())
     if not target.received and forwarding_state.flow_tokens:
         target.received = forwarding_state.nat_address_from_flow_token(target.uri)
+        if dialog is None and target.received:
+            user_uri = forwarding_state.message.to_uri
+            _lead_to_device(target, find_moved_phone(forwarding_state.worker, user_uri, target.uri, target.received))
+
+
+def _lead_to_party(worker: WorkerContext, target: Target, party: Party) -> None:
+    target.received = party.nat_address
+    _lead_to_device(target, find_moved_party(worker, party))
+
+
+def _lead_to_device(target: Target, device: Binding | None) -> None:
+    if device is not None:
+        target.received, target.socket = device_address(device), device.socket
 
 
 def _needs_leg_route(forwarding_state: ForwardingState, target: Target) -> bool:
@@ -165,7 +185,8 @@ def _target_from_replaces(worker: WorkerContext, replaces: bytes, request_uri: b
         return None
     target = target_for(request_uri)
     target.methods = ALL_METHODS_MASK  # marks the target as a registered phone
-    target.received = party_address_after_reconnect(worker, party.uri, party.contact, party.nat_address)
+    _lead_to_party(worker, target, party)
+    target.received = party_address_after_reconnect(worker, party.uri, party.contact, target.received)
     return target
 
 

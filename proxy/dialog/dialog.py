@@ -44,6 +44,7 @@ from proxy.dialog.layout import (
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.pending_byes import mark_byes_pending
+from proxy.dialog.reachability import put_address_time_ms
 from proxy.dialog.record import (
     find_leg_offset,
     format_dialog_id,
@@ -597,6 +598,8 @@ def _refresh_targets(dialog: Dialog, *targets: tuple[bytes, bytes]) -> bool:
     for party, target in zip((dialog.sender(), dialog.recipient()), targets, strict=True):
         if target[0]:
             party.contact, party.nat_address = target
+        if party.is_caller == dialog.from_caller and dialog.encoded_record != before:
+            put_address_time_ms(party, dialog.store.wall_ms)
     return dialog.encoded_record != before
 
 

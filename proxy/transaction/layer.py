@@ -111,7 +111,7 @@ class TransactionUser(TimerOwner):
     def on_response_overdue(self, client_transaction: Transaction, now: float) -> None:
         """Handle a request that has had no response for some time but has not timed out.
 
-        For an INVITE, this is called when the request is retransmitted. For other methods, it is
+        For an INVITE, this is called whenever timer A fires, on any transport. For other methods, it is
         called when the retransmission interval (timer E) reaches T2.
         """
 
@@ -445,12 +445,10 @@ class TransactionLayer:
             self._queue_datagram(transaction)
         elif action == SEND_REQUEST:
             if transaction.retransmit_interval_s > 0:
-                if transaction.address.transport:
-                    return
                 if transaction.transaction_type == CLIENT_INVITE:
                     self._report_slow_response(transaction, now)
-                    if transaction.state == _STATE_TERMINATED:
-                        return
+                if transaction.address.transport or transaction.state == _STATE_TERMINATED:
+                    return
                 self.stats[self._retransmit_stat_index(transaction.retransmit_interval_s)] += 1
             self._queue_datagram(transaction)
         elif action == SEND_ACK:
@@ -470,8 +468,8 @@ class TransactionLayer:
         and each later one is twice as long. The intervals of timers E and G never exceed T2
         (§17.1.2.2, §17.2.1).
         """
-        if transaction.address.transport and transaction.transaction_type != CLIENT_NON_INVITE:
-            return  # reliable transport; timer E still runs, to detect slow responses
+        if transaction.address.transport and transaction.transaction_type >= SERVER_INVITE:
+            return  # reliable transport; timers A and E still run, to detect slow responses
         if not transaction.retransmit_interval_s:
             transaction.retransmit_interval_s = self.t1
             self.t1_timer_queue.start(now + self.t1, transaction, RETRANSMIT_TIMER_FIRED)

@@ -9,7 +9,12 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import address_if_ip_literal
+from proxy.core.next_hop.moved_phones import (
+    list_bindings,
+    read_location_record,
+)
 from proxy.core.signing.binding_token import read_binding_token
+from proxy.registrar.devices import find_device, is_other_device
 from proxy.registrar.lookup import Target, target_for
 from proxy.shm.flows import FlowTables
 from proxy.sip.address import Address, parse_hostport_with_uri_params
@@ -40,15 +45,18 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
 def switch_target_to_reconnected_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
     """Point a target whose connection has closed to the phone's new connection, if there is one.
 
-    The new connection is looked up among the contacts registered for `aor`. Only the user part of
-    the Contact must match, because the phone may have re-registered from another port or network.
-    Of several matches, one with the same transport is preferred.
+    The new connection is looked up among the contacts registered for `aor`, except those of other devices. Only the
+    user part of the Contact must match, because a phone may come back with a new Contact and Call-ID. Of several
+    matches, one with the same transport is preferred.
     """
     old_uri = parse_uri(target.uri)
     user, is_same_transport = old_uri.user, False
     token = read_binding_token(worker.branch_and_route_signer, aor)  # a PBX may put the registered Contact into To
     phones = worker.registrar.lookup_targets(parse_uri(b"sip:" + token.aor if token else aor), "", worker.wall)
-    for phone in filter_reachable_targets(worker, phones):
+    bindings = list_bindings(read_location_record(worker, b"sip:" + phones[0].aor)) if phones else []
+    device = find_device(bindings, target.received, target.uri)
+    others = [each.contact for each in bindings if each.contact != target.uri and is_other_device(each, device)]
+    for phone in filter_reachable_targets(worker, [phone for phone in phones if phone.uri not in others]):
         uri = parse_uri(phone.uri)
         if uri.user == user and (uri.transport == old_uri.transport or not is_same_transport):
             is_same_transport = uri.transport == old_uri.transport

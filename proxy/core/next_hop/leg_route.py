@@ -19,6 +19,9 @@ from proxy.core.next_hop.locate import (
     hop_address_if_ip_literal,
     next_hop,
 )
+from proxy.core.next_hop.moved_phones import (
+    find_moved_party,
+)
 from proxy.dialog.layout import FLAG_SPIRALLED
 from proxy.dialog.local_requests import in_dialog_destination_of
 from proxy.dialog.nat import host_of, is_private_address
@@ -26,6 +29,7 @@ from proxy.dialog.trunk import Trunk, find_trunk
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
+from proxy.registrar.devices import device_address
 from proxy.sip.address import (
     Address,
     address_with_transport,
@@ -50,6 +54,8 @@ def route_to_party(worker: WorkerContext, party: Party) -> LegRoute:
     if not contact and party.is_gateway():  # a gateway that sent no usable Contact must still get its BYE
         contact = b"sip:" + party.address.partition(b";flow=")[0]
     route = LegRoute(worker, contact, party.route_set, party.socket, party.nat_address)
+    if (device := find_moved_party(worker, party)) is not None:
+        route.nat_address, route.socket = device_address(device), device.socket
     return route.lead_to_party(party)
 
 

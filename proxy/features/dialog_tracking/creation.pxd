@@ -17,7 +17,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FROM, TO, DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
+cdef int FROM, TO, DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, REPLACES
 cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS, FLAG_CALLER_IS_GATEWAY, MAX_DIALOG_URI_BYTES
 cdef unsigned int FLAG_STORE_CALLER_SDP, MAX_CSEQ_TO_GATEWAY
 cdef bytes EMPTY_BYTES

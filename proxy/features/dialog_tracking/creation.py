@@ -30,13 +30,14 @@ from proxy.features.dialog_tracking.gateway_legs import (
     store_caller_trunk,
 )
 from proxy.features.dialog_tracking.identity import store_caller_id_headers
+from proxy.features.dialog_tracking.replaced_calls import cancel_replaced_call
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY, MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_NOT_CREATED_TABLE_FULL
 from proxy.registrar.lookup import Target
 from proxy.shm.named_values import encode_pairs
 from proxy.sip.address import Address
-from proxy.sip.header_ids import DIVERSION, FROM, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, TO
+from proxy.sip.header_ids import DIVERSION, FROM, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, REPLACES, TO
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -112,6 +113,8 @@ class DialogCreator:
             self._table_reserve.add_call(forwarding_state, dialog.key)
         if dialog.has_flag(FLAG_CALLER_IS_GATEWAY):
             store_caller_trunk(forwarding_state, dialog)
+        elif message.has(REPLACES) and forwarding_state.authenticated_caller:
+            cancel_replaced_call(forwarding_state, dialog, self.dialog_tracker)
         return True
 
     def _create_record(

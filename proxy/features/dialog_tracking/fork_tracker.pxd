@@ -17,6 +17,7 @@ from proxy.dialog.view cimport DialogView
 from proxy.features.dialog_tracking.bye_tracker cimport ByeTracker
 from proxy.features.dialog_tracking.callee_fields cimport is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.gateway_legs cimport has_reached_recipient, leads_to_gateway, store_callee_trunk
+from proxy.features.dialog_tracking.moved_callers cimport RingingCallers
 from proxy.features.dialog_tracking.setup_state cimport (
     end_dialog_with_final_response, remove_pending_invite_on_next_write, store_pending_invite_state,
 )
@@ -25,7 +26,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 from proxy.transaction.layer cimport Transaction
 
-cdef int STATE_ANSWERED
+cdef int STATE_EARLY, STATE_ANSWERED
 cdef int LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_STORE_SDP, LEG_FLAG_GATEWAY
 cdef unsigned int FLAGS_NEEDING_STORED_SDP
 cdef bytes EMPTY_BYTES
@@ -35,6 +36,7 @@ cdef class ForkTracker(ForkObserver):
     cdef WorkerContext worker
     cdef DialogTracker dialog_tracker
     cdef ByeTracker byes
+    cdef RingingCallers _ringing_callers
     cdef GatewayAndTrustedAddresses trusted_addresses
     cdef public object late_answers, bridged_calls
     cdef public unsigned int pid

@@ -10,9 +10,14 @@ from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import ForkObserver
+from proxy.core.next_hop.moved_phones import (
+    find_moved_party,
+    redirect_transaction,
+)
 from proxy.core.privacy import has_privacy_header
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.request import ServerRequest
+from proxy.core.response_context import ResponseContext
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.last_seen import on_answer_retransmitted
@@ -47,6 +52,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
     store_callee_trunk,
 )
 from proxy.features.dialog_tracking.identity import store_callee_privacy
+from proxy.features.dialog_tracking.moved_callers import RingingCallers
 from proxy.features.dialog_tracking.setup_state import (
     end_dialog_with_final_response,
     remove_pending_invite_on_next_write,
@@ -57,6 +63,7 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
+STATE_EARLY = int(DialogState.EARLY)
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 EMPTY_BYTES = b""
 _MAX_RECENT_ANSWERS = 4_096
@@ -72,6 +79,7 @@ class ForkTracker(ForkObserver):
     def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker, byes: ByeTracker) -> None:
         self.worker, self.dialog_tracker, self.byes = worker, dialog_tracker, byes
         self.trusted_addresses = worker.features[GatewayAndTrustedAddresses]
+        self._ringing_callers = RingingCallers(worker, dialog_tracker)
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         # the Via branch, To tag and payer of gateways' answers, in case another follows after the call has ended
@@ -146,6 +154,10 @@ class ForkTracker(ForkObserver):
         flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
         if branch.is_gateway:
             flags |= LEG_FLAG_GATEWAY
+        if forwarding is None:  # the callee retransmits its 2xx
+            self._follow_caller(fork, dialog)
+        elif forwarding.authenticated_caller and message.status < 200 and dialog.state < STATE_EARLY:
+            self._ringing_callers.watch(fork)
         if message.status < 200:
             dialog.on_provisional(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
@@ -172,6 +184,10 @@ class ForkTracker(ForkObserver):
                 self.byes.sender.send_pending_byes(dialog)
         elif branch.is_gateway and message.status >= 200:
             on_answer_retransmitted(dialog)
+
+    def _follow_caller(self, fork: ResponseContext, dialog: Dialog) -> None:
+        """Send the final response to an INVITE to the caller's new address, if it has one."""
+        redirect_transaction(fork.server_transaction, find_moved_party(self.worker, dialog.caller), True)
 
     def _apply_target_refresh(self, forwarding_state: ForwardingState, contact: bytes, nat_address: bytes) -> None:
         """Store both parties' new Contacts in the dialog record after a 2xx to a re-INVITE or
@@ -228,6 +244,7 @@ class ForkTracker(ForkObserver):
             # the shifted CSeq, which only the setup state can translate.
             if not fork.original_cseq:
                 remove_pending_invite_on_next_write(dialog)
+            self._follow_caller(fork, dialog)
             end_dialog_with_final_response(dialog, fork)
             self._expect_late_answers(fork, dialog)
         elif forwarding.message.method == "BYE" and best_branch is not None:

@@ -1,0 +1,104 @@
+"""Finds a phone that has registered from another address since its call last heard from it (rule R33)."""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.core.next_hop.locate import address_if_ip_literal
+from proxy.dialog.account import extract_user_at_host
+from proxy.dialog.reachability import read_address_time_ms
+from proxy.dialog.view import Party
+from proxy.errors import BadMessage, CorruptRecord
+from proxy.registrar.binding import Binding, decode_bindings
+from proxy.registrar.devices import arrival_time_ms, contact_hostport, device_address, find_device
+from proxy.registrar.layout import MOVES_FIELD
+from proxy.registrar.lookup import has_tls_transport, is_sips
+from proxy.sip.address import Address, parse_hostport_with_uri_params
+from proxy.sip.uri import parse_uri
+from proxy.transaction.layer import Transaction
+
+
+def read_location_record(worker: WorkerContext, uri: bytes) -> bytes:
+    """Return the encoded bindings of the user in a URI; empty if there are none."""
+    registrar = worker.registrar
+    record = registrar.location_table.read(extract_user_at_host(uri))  # most URIs need no normalising
+    if record is not None:
+        return record
+    try:
+        return registrar.location_table.read(registrar.rules.domains.aor_key_for_uri(parse_uri(uri))) or b""
+    except BadMessage:
+        return b""
+
+
+def list_bindings(record: bytes) -> list[Binding]:
+    """Decode a location record; one that is empty or corrupt has no bindings."""
+    try:
+        return decode_bindings(record) if record else []
+    except CorruptRecord:
+        return []
+
+
+def find_moved_party(worker: WorkerContext, party: Party) -> Binding | None:
+    """Return the binding at a party's new address; None if the dialog record has its latest address."""
+    if party.is_gateway():
+        return None
+    account = party.dialog.get_optional_field(b"account" if party.is_caller else b"answered_by")
+    user_uri = b"sip:" + account if account else party.uri
+    record, nat_address = read_location_record(worker, user_uri), party.nat_address
+    if not _may_have_moved(record, nat_address) or party.route_set:
+        return None
+    addresses = nat_address or contact_hostport(party.contact), party.address
+    return _find_new_binding(worker, record, user_uri, party.contact, addresses, read_address_time_ms(party))
+
+
+def find_moved_phone(worker: WorkerContext, user_uri: bytes, contact: bytes, address: bytes) -> Binding | None:
+    """Return the new binding of a user's phone that has left `address`, or None. This needs no dialog record."""
+    record = read_location_record(worker, user_uri)
+    if not _may_have_moved(record, address):
+        return None
+    return _find_new_binding(worker, record, user_uri, contact, (address,), 0)
+
+
+def _may_have_moved(record: bytes, address: bytes) -> bool:
+    return len(record) > 0 and (MOVES_FIELD in record or address not in record)
+
+
+def _find_new_binding(
+    worker: WorkerContext, record: bytes, user_uri: bytes, contact: bytes, addresses: tuple[bytes, ...], since_ms: int
+) -> Binding | None:
+    """Return the binding of a phone that has left the first of its known `addresses` after `since_ms`, or None."""
+    bindings, device = list_bindings(record), None
+    for address in addresses:
+        device = device or find_device(bindings, address, contact)
+    # The binding may have expired in between. Any user can register a Contact, so it must name this one.
+    if device is None and contact.partition(b"@")[0] == user_uri.partition(b"@")[0]:
+        for binding in bindings:
+            if binding.contact == contact and device_address(binding):
+                device = binding
+    if device is None or device_address(device) == addresses[0] or arrival_time_ms(device) < since_ms:
+        return None
+    if is_sips(contact) and not has_tls_transport(device.received):
+        return None
+    # Only the node with this listener has the phone's connection or NAT mapping.
+    return device if device.socket in worker.server_identity.listener_by_socket else None
+
+
+def redirect_transaction(transaction: Transaction, device: Binding | None, resends: bool) -> bool:
+    """Send a transaction's further messages to a device, starting with the last one if `resends` is True.
+
+    Return False if nothing changes. A transaction keeps its transport and IP version, because its Via names them.
+    """
+    old = transaction.address
+    new = None if device is None else _parse_address(device_address(device))
+    if new is None or (new.transport, new.is_v6) != (old.transport, old.is_v6):
+        return False
+    if new.hostport_with_uri_params == old.hostport_with_uri_params:
+        return False
+    transaction.set_destination_address(new)
+    if resends and transaction.datagram:
+        transaction.layer.send_stateless(transaction.datagram, new, transaction.listener)
+    return True
+
+
+def _parse_address(text: bytes) -> Address | None:
+    uri = parse_uri(b"sip:" + text)
+    return parse_hostport_with_uri_params(text) or address_if_ip_literal(uri.host, uri.port)
