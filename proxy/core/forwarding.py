@@ -117,7 +117,7 @@ class ForwardingState:
         self.topology_hiding_state: TopologyHidingState | None = None
         self.is_uri_set_by_policy = False
         self.follows_record = False  # it has the target and route of its dialog record (rule R29)
-        self.is_sender_unverified = False  # its tags name a gateway as the sender, but its source does not
+        self.is_sender_unverified = False  # its source does not fit the sender that its tags name
         self.our_name_in_responses = b""  # the sender's `our_name`, for the Contact of responses
         self.leg_route: Any = None  # the `LegRoute` to the recipient, if the request's URIs are not enough
 

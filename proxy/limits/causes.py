@@ -253,7 +253,8 @@ ONE_WAY_AUDIO: Final = _declare(
 PARTY_LOST: Final = _declare(
     b"party_lost",
     "a party stopped responding to pings or refreshing the session",
-    "It lost its network or its NAT mapping, or was restarted.",
+    "A phone lost its network or its NAT mapping, or was restarted. A carrier may have moved the call to a host that "
+    "is not in its gateway set: see `Contact ignored` in the log.",
 )
 MAX_DURATION: Final = _declare(
     b"max_duration",

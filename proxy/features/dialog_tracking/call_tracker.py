@@ -44,6 +44,7 @@ from proxy.features.dialog_tracking.setup_state import (
     find_stored_branch,
 )
 from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
+from proxy.features.dialog_tracking.target_refresh import check_sender
 from proxy.features.dialog_tracking.unreplicated import (
     apply_cseq_offset_stored_in_route,
     mark_answered_if_2xx_was_missed,
@@ -133,8 +134,6 @@ class CallTracker(DialogObserver):
         subscription can outlive the call (RFC 5057 §4). The usual case is the subscription that a
         REFER creates.
         """
-        if forwarding_state.topology_hiding_state is not None and forwarding_state.topology_hiding_state.is_b2bua:
-            reject_conflicting_in_dialog_request(forwarding_state, dialog)
         method = forwarding_state.message.method
         if method == "NOTIFY" and dialog.has_leg():
             restore_refer_event_id(forwarding_state, dialog)
@@ -143,6 +142,10 @@ class CallTracker(DialogObserver):
             identify_sender(forwarding_state, dialog)
             if method == "BYE" and not dialog.is_live and not forwarding_state.is_sender_unverified:
                 confirm_end(dialog.sender())
+        if method != "BYE" and dialog.has_leg():
+            check_sender(forwarding_state, dialog.sender())
+        if forwarding_state.topology_hiding_state is not None and forwarding_state.topology_hiding_state.is_b2bua:
+            reject_conflicting_in_dialog_request(forwarding_state, dialog)
         if dialog.has_bridge_state() and dialog.has_leg():
             status = self._on_bridged_request(forwarding_state, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:

@@ -127,7 +127,7 @@ def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) 
     if timer is None or request.body or has_identity:
         return
     reject_if_session_interval_too_small(request)
-    contact = remote_target(request)
+    contact = b"" if forwarding_state.is_sender_unverified else remote_target(request)
     dialog.on_in_dialog_request(request)
     dialog.on_target_refresh(contact, sender_nat_address(contact, request, forwarding_state.source), b"", b"")
     store_session_timers(forwarding_state.worker, dialog, {dialog.from_caller: timer})

@@ -13,7 +13,7 @@ from proxy.transaction.layer cimport Transaction
 cdef class DialogRequest:
     cdef public Party recipient
     cdef public str method
-    cdef public object cseq, attempt, content, on_status, on_response, on_undeliverable, digest_client
+    cdef public object cseq, attempt, content, on_status, on_response, on_undeliverable, on_no_response, digest_client
 
 cdef class _RoutedRequest:
     cdef Party recipient
@@ -31,6 +31,9 @@ cdef class DialogClient:
 cdef class _DialogTransactionUser(UacRequest):
     cdef DialogClient sender
     cdef DialogRequest request
+    cdef bint is_overdue
+    cpdef on_response_overdue(self, Transaction client_transaction, double now)
+    cpdef on_transaction_timeout(self, Transaction transaction, double now)
     cpdef on_response_received(self, Transaction client, Message response, double now)
 
 cpdef bytes via_branch_hash_input(Party party, str method, object cseq)

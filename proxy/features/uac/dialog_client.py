@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from proxy.core.client_request import AckRequest, UacRequest, noop_status_callback
+from proxy.core.client_request import STATUS_TIMEOUT, AckRequest, UacRequest, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import LegRoute, route_to_party
+from proxy.core.next_hop.moved_phones import find_moved_party, redirect_transaction
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
@@ -63,6 +64,8 @@ class DialogRequest:
         self.on_status = on_status  # gets the final status
         self.on_response = on_response  # gets the final response first, with topology hiding undone
         self.on_undeliverable: Callable[[], None] | None = None  # replaces `on_status` if no address accepts it
+        # gets False once the response is overdue, and then True at the timeout, in place of `on_status`
+        self.on_no_response: Callable[[bool], None] | None = None
         self.attempt = 0  # how often the same request has failed before
         self.digest_client: DigestClient | None = None  # set after a challenge
 
@@ -140,7 +143,7 @@ class DialogClient:
         seed = via_branch_hash_input(party, method, request.cseq + (request.attempt if request.cseq == MAX_CSEQ else 0))
         routed = _RoutedRequest(request, route)
         client = _DialogTransactionUser(self.worker, method, seed, routed.build, request.on_status)
-        client.sender, client.request = self, request
+        client.sender, client.request, client.is_overdue = self, request, False
         client.on_undeliverable, client.is_destination_allowed = request.on_undeliverable, routed.may_go_to
         if not client.is_in_flight:
             if method == "BYE":
@@ -225,6 +228,21 @@ class _DialogTransactionUser(UacRequest):
 
     sender: DialogClient
     request: DialogRequest
+    is_overdue: bool
+
+    def on_response_overdue(self, client_transaction: Transaction, now: float) -> None:
+        """Follow a phone that has moved (rule R34), and report the delay once."""
+        redirect_transaction(client_transaction, find_moved_party(self.worker, self.request.recipient), True)
+        if self.request.on_no_response is not None and not self.is_overdue:
+            self.is_overdue = True
+            self.request.on_no_response(False)
+
+    def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
+        """Report the timeout to `on_no_response`, or else as the status 408."""
+        if self.request.on_no_response is not None and self.is_overdue and not self.is_finished:
+            self.is_finished = True
+            self.request.on_no_response(True)
+        self.report_final_status(STATUS_TIMEOUT)
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response; after a challenge, a request with credentials replaces this one."""

@@ -15,6 +15,7 @@ from proxy.core.branch import STATUS_FLOW_FAILED
 from proxy.core.client_request import STATUS_TIMEOUT, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import find_closed_flow
+from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.dialog import layout
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
@@ -25,13 +26,13 @@ from proxy.dialog.deadlines import (
     next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
-from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.last_seen import is_witness, store_last_seen
 from proxy.dialog.local_requests import (
     HeadersAndBody,
 )
 from proxy.dialog.outage import Outage
+from proxy.dialog.reachability import UNREACHABLE_FIELD, put_unreachable_since
 from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.session_timers import restart_session_timer, session_timer_of
 from proxy.dialog.states import EndReason
@@ -43,6 +44,7 @@ from proxy.features.topology_hiding.session_timers import session_timer_headers_
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
+from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.versions.hlc import version_timestamp_ms
@@ -158,7 +160,7 @@ class InDialogSender(ByeSender):
         pings: list[tuple[Party, str, int]] = []
         if dialog.update(self._allocate_pings, allowed, pings):
             for party, method, cseq in pings:
-                self._send_ping(party, method, cseq)
+                self._send_ping(party, method, cseq, _END_REASON_BY_PING_METHOD[method])
 
     def _allocate_pings(
         self, dialog: Dialog, allowed: list[tuple[bool, str]] | None, pings: list[tuple[Party, str, int]]
@@ -208,10 +210,11 @@ class InDialogSender(ByeSender):
                 allowed.append((transferor.is_caller, "INVITE"))
         self._send_due_pings(dialog, allowed)
 
-    def _send_ping(self, party: Party, method: str, cseq: int) -> None:
-        ping = party.reference, _END_REASON_BY_PING_METHOD[method], party.dialog.sharing_tag_epoch()
+    def _send_ping(self, party: Party, method: str, cseq: int, reason: EndReason) -> None:
+        ping = party.reference, reason, party.dialog.sharing_tag_epoch()
         request = DialogRequest(party, method, cseq, partial(self.on_ping_status, *ping))
         request.on_undeliverable = partial(self.on_ping_undeliverable, *ping)
+        request.on_no_response = partial(self._on_ping_unanswered, *ping, self.worker.wall_ms)
         if method == "OPTIONS" or self._prepare_session_refresh(request):
             self.worker.counters.add(DIALOG_PINGS, 1)
             self.send(request)
@@ -249,8 +252,8 @@ class InDialogSender(ByeSender):
         elif status == STATUS_TIMEOUT:
             self._on_ping_result(reference, reason, sent_epoch, status)
         elif status:
-            if party.dialog.get_optional_field(b"unreachable"):
-                _store_unreachable_since(party.dialog, party.is_caller, 0)
+            if party.dialog.get_optional_field(UNREACHABLE_FIELD):
+                party.update_or_retry(put_unreachable_since, 0)
             if is_witness(party):
                 store_last_seen(party.dialog)
 
@@ -259,18 +262,38 @@ class InDialogSender(ByeSender):
         if phone.route_set:
             return status in _FLOW_FAILED_STATUSES
         # The ping may have gone to another device of the same user, or into a connection that was already dead.
-        return status in DIALOG_GONE_STATUSES and find_closed_flow(self.worker, phone.nat_address) is not None
+        is_closed = status in DIALOG_GONE_STATUSES and find_closed_flow(self.worker, phone.nat_address) is not None
+        return is_closed and find_moved_party(self.worker, phone) is None
 
-    def on_ping_undeliverable(self, party: CallPartyReference, reason: EndReason, sent_epoch: int) -> None:
+    def on_ping_undeliverable(self, reference: CallPartyReference, reason: EndReason, sent_epoch: int) -> None:
         """End a call whose party has been unreachable for `[dialog] reconnect_grace`."""
-        dialog, now = self.load_owned_dialog(party.dialog_key), self.worker.wall
-        if dialog is None or not dialog.is_live:
+        party = self.load_owned_party(reference)
+        if party is not None and party.dialog.is_live:
+            note_missed_ping(party, self.worker.wall)
+            if is_grace_period_over(party):
+                self._on_ping_result(reference, reason, sent_epoch, STATUS_TIMEOUT)
+
+    def _on_ping_unanswered(
+        self, reference: CallPartyReference, reason: EndReason, sent_epoch: int, sent_at_ms: int, has_timed_out: bool
+    ) -> None:
+        """Handle a ping whose response is overdue, and later its timeout (rule R34)."""
+        party = self.load_owned_party(reference)
+        if party is None or not party.dialog.is_live or party.dialog.sharing_tag_epoch() != sent_epoch:
             return
-        since = decode_numbers(dialog.get_optional_field(b"unreachable"), 2)[party.is_caller] or now
-        if now - since + 1 < self.timer_settings.reconnect_grace_s:  # the first ping may have been a second late
-            _store_unreachable_since(dialog, party.is_caller, since)
-        else:
-            self._on_ping_result(party, reason, sent_epoch, STATUS_TIMEOUT)
+        if not has_timed_out:
+            note_missed_ping(party, sent_at_ms // 1_000)
+        elif not party.is_in_call or is_heard_from_since(self.worker, party, sent_at_ms):
+            return
+        elif is_grace_period_over(party):
+            self._on_ping_result(reference, reason, sent_epoch, STATUS_TIMEOUT)
+        elif not self._is_pinged_continuously(party) and (cseq := party.update(allocate_cseq)):
+            self._send_ping(party, "OPTIONS", cseq, reason)
+
+    def _is_pinged_continuously(self, party: Party) -> bool:
+        """Return True if each ping to a party is followed by another before it times out."""
+        flag = layout.FLAG_OPTIONS_PING_CALLER if party.is_caller else layout.FLAG_OPTIONS_PING_CALLEE
+        is_frequent = self.timer_settings.options_ping_interval_s <= self.worker.transaction_layer.transaction_timeout_s
+        return is_frequent and party.dialog.has_flag(flag) and not party.dialog.transfer_state
 
     def _on_refresh_result(self, reference: CallPartyReference, on_status: Callable[[int], None], status: int) -> None:
         """Handle the final status of a session refresh (RFC 4028), and pass it to `on_status`.
@@ -372,10 +395,3 @@ class InDialogSender(ByeSender):
         else:
             self.recent_481_responses.add((key, b"0"), self.worker.now)
             self.probe_dialog(key, to_caller=True)
-
-
-def _store_unreachable_since(dialog: Dialog, is_caller: bool, since: int) -> None:
-    """Record when the first undeliverable ping to a party was sent; 0 means that it is reachable."""
-    times = decode_numbers(dialog.get_optional_field(b"unreachable"), 2)
-    times[is_caller] = since
-    dialog.set_optional_field(b"unreachable", b"%d %d" % tuple(times) if any(times) else b"")

@@ -1,0 +1,31 @@
+"""Decides whether a party that misses its pings is lost, or may be changing its network (rule R34)."""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.core.next_hop.moved_phones import find_moved_party
+from proxy.dialog.reachability import put_unreachable_since, read_address_time_ms, read_unreachable_since
+from proxy.dialog.view import Party
+from proxy.registrar.devices import arrival_time_ms
+
+
+def note_missed_ping(party: Party, sent_at: int) -> None:
+    """Start a party's grace period with a ping that is overdue or undeliverable, unless it has already begun."""
+    if not read_unreachable_since(party):
+        party.update_or_retry(put_unreachable_since, sent_at)
+
+
+def is_heard_from_since(worker: WorkerContext, party: Party, sent_at_ms: int) -> bool:
+    """Return True if a party has responded, sent a request or changed its address since an overdue ping was sent."""
+    device = find_moved_party(worker, party)
+    if (read_address_time_ms(party) if device is None else arrival_time_ms(device)) > sent_at_ms:
+        party.update(put_unreachable_since, 0)
+        return True
+    return not 0 < read_unreachable_since(party) <= sent_at_ms // 1_000
+
+
+def is_grace_period_over(party: Party) -> bool:
+    """Return True if a party has been unreachable for `[dialog] reconnect_grace`."""
+    store = party.dialog.store
+    unreachable_s = store.wall - (read_unreachable_since(party) or store.wall)
+    return unreachable_s + 1 >= store.rules.timer_settings.reconnect_grace_s  # the first ping may have been late
