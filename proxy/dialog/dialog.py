@@ -183,6 +183,7 @@ class Dialog(DialogView):
     def commit_change(self, change: Callable[..., Result], arguments: tuple[Any, ...], retries: bool) -> Result | None:
         """Run and commit a change. One in this package may return the whole new record as a bytearray."""
         assert not self.is_writable, "updates cannot be nested"
+        is_behind = bool(self.store.commit_retry_queue) and not self._write_queued_changes()
         self.commit_failed = False
         for _ in range(MAX_COMMIT_ATTEMPTS):
             before = self.encoded_record
@@ -192,6 +193,8 @@ class Dialog(DialogView):
             self.is_writable = True
             try:
                 result = change(*arguments)
+                if not result and is_behind:  # it may apply after the queued changes
+                    break
                 if not result:
                     return None
                 draft: bytearray = result if isinstance(result, bytearray) else mutable_copy(self.encoded_record)
@@ -205,8 +208,22 @@ class Dialog(DialogView):
                 return None
         self.commit_failed = True
         if retries:
-            self.store.queue_commit_retry(partial(self.commit_change, change, arguments, True))
+            self.store.commit_retry_queue.add_change(self.key, partial(self._repeat_change, change, arguments))
         return None
+
+    def _write_queued_changes(self) -> bool:
+        """Repeat this process's failed changes of the call. Return False if one of them fails again."""
+        queue = self.store.commit_retry_queue
+        queue.write_changes(self.key)
+        self.reload()
+        return not queue.has_changes(self.key)
+
+    def _repeat_change(self, change: Callable[..., object], arguments: tuple[Any, ...]) -> bool:
+        """Commit a change again. Return False if it has to wait longer."""
+        if self.is_writable:
+            return False
+        is_gone = not self.reload() and self.cas_token != 0  # a new record has no token yet
+        return is_gone or self.commit_change(change, arguments, False) is not None or not self.commit_failed
 
     def remove(self) -> bool:
         """Remove an ended call from the table. Return False if its record has changed since it was read."""

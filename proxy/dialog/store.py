@@ -28,6 +28,7 @@ from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
 from proxy.dialog.replica_merge import make_dialog_tombstone
+from proxy.dialog.retry_queue import RetryQueue
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
@@ -91,7 +92,7 @@ class DialogStore:
         self.wall_ms = 0
         self.next_dialog_id = 0
         self.reserved_dialog_ids_end = 0
-        self.commit_retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
+        self.commit_retry_queue = RetryQueue(MAX_QUEUED_COMMIT_RETRIES)
         self.changes_awaiting_replication: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
         self.next_commit_retry_at = 0.0
         self.has_lock_timed_out = False

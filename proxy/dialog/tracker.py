@@ -207,6 +207,8 @@ class DialogTracker:
 
     def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""
+        if self.store.commit_retry_queue:
+            self.store.commit_retry_queue.write_changes(key)
         payload, cas_token = self.store.read_record(key)
         return None if payload is None else make_dialog(self.store, key, payload, cas_token)
 

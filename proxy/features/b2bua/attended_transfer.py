@@ -73,7 +73,7 @@ def cancel_ringing_consultation_call(
     """
     dialog = bridged_calls.load_dialog(call_party.dialog_key)
     if dialog is not None:
-        dialog.update(mark_byes_pending, EndReason.CANCELLED, bridged_calls.worker.wall)
+        dialog.update_or_retry(mark_byes_pending, EndReason.CANCELLED, bridged_calls.worker.wall)
         bridged_calls.notify_owning_worker(call_party.dialog_key)
     return record.to_uri
 
@@ -258,7 +258,7 @@ class TransferTargetSdpFetcher(Reinvite):
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.answer_offer(transfer_state.transferee_sdp, lambda: None)
         if dialog is not None:
-            dialog.update(self.bridged_calls.store_transfer_and_update_timers, None)
+            dialog.update_or_retry(self.bridged_calls.store_transfer_and_update_timers, None)
             _release_transfer_target(self.bridged_calls, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:

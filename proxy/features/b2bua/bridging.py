@@ -82,6 +82,7 @@ def mark_transferee_and_target_as_bridged(
         if transferee.dialog_key != transfer.dialog_key and not target_call.commit_failed:
             transferee_call.update(link, transferee.opposite_party, target_leg, cseqs)
         if target_call.commit_failed or transferee_call.commit_failed:
+            transfer.has_write_failed = True
             return False
 
     def mark_bridged(record: Dialog, state: TransferState) -> bool:

@@ -65,12 +65,15 @@ class CallParkingUas:
         parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
-        dialog.update(store_parking_state, parking_state)
+        dialog.update_or_retry(store_parking_state, parking_state)
 
     def answer_call(self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState) -> None:
         """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked call."""
         forwarding, media = request.forwarding, self.worker.features.get(MediaAnchor)
         self.become_callee(dialog, parking_state)
+        if dialog.commit_failed:
+            request.reject(503)
+            return
         if media is not None and media.music_on_hold_path and parking_state.slot and not is_media_anchored(dialog):
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.server_identity.listeners[forwarding.listener]
@@ -287,7 +290,7 @@ def store_parking_state(record: Dialog, parking_state: ParkingState | None) -> b
 
 def release_parking_slot(dialog: Dialog) -> None:
     """Mark a call as no longer parked, so that its parking slot can be used again."""
-    dialog.update(store_parking_state, None)
+    dialog.update_or_retry(store_parking_state, None)
     for name, value in dialog.profiles():
         if name == PARKED_CALLS_PROFILE:
             dialog.leave_profile(name, value)

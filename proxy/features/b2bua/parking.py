@@ -67,7 +67,7 @@ def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: byte
     recall_at = request.worker.wall + seconds
     parking_state = ParkingState(b"", aor, seconds, recall_at, recall_uri)
     if music:
-        dialog.update(store_parking_state, parking_state)
+        dialog.update_or_retry(store_parking_state, parking_state)
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
@@ -90,7 +90,7 @@ def transfer_caller_when_callee_hangs_up(request: ProxyRequest, uri: bytes) -> N
             expires_at=request.worker.wall + _INFINITE_RECALL_TIMEOUT_S,
             recall_uri=uri,
         )
-        dialog.update(store_parking_state, parking_state)
+        dialog.update_or_retry(store_parking_state, parking_state)
 
 
 async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
@@ -224,7 +224,7 @@ def retrieve_or_recall_if_due(bridged_calls: BridgeManager, dialog: Dialog, park
     (recall), or ended if there is no recall target.
     """
     if bridged_calls.uas_for_call_parking.has_missed_ack(dialog, parking_state):
-        dialog.update(confirm_dialog_without_ack)
+        dialog.update_or_retry(confirm_dialog_without_ack)
         bridged_calls.uas_for_call_parking.continue_after_local_answer(dialog)
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
@@ -315,6 +315,8 @@ def _bridge_parked_call(bridged_calls: BridgeManager, dialog: Dialog, parking_st
         if parked_call.update(store_transfer):
             bridged_calls.notify_owning_worker(parked_call.key)
             return
+        if parked_call.commit_failed:
+            return  # the retrieving call stays due
     bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 

@@ -126,7 +126,9 @@ class AcceptedTransfer:
         call.is_transfer_invite, call.verified_caller_uri = True, self.verified_caller_uri
         transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
         transfer.bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, transfer.on_response)
-        _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key, self.profile_guesses)
+        key = transfer.dialog_key
+        if not _track_transfer_call(call, self.transfer_state, self.billed_user, key, self.profile_guesses):
+            return
         if self.transfer_state.moh_uri == _HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
         elif self.transfer_state.moh_uri:
@@ -523,13 +525,14 @@ def _local_tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message)
 def _track_transfer_call(
     call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes, profile_guesses: str = ""
 ) -> bool:
-    """Create the dialog record for the call to a transfer target; False if the table is full.
+    """Create the dialog record for the call to a transfer target. If the table is full, reject it and return False.
 
     `key` identifies the dialog in which the transfer was requested.
     """
     calls, forwarding = call.worker.features.get(CallTracker), call.forwarding
     forwarding.adds_record_route = True
     if calls is None or not calls.create_dialog(forwarding, FLAG_HAS_BRIDGE_STATE, 0, b""):
+        call.reject(503)  # it could be neither bridged nor billed to the transferor
         return False
     dialog = forwarding.dialog
     if dialog is None:
@@ -544,11 +547,11 @@ def _track_transfer_call(
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
-    is_stored = bool(dialog.update(store_transferor))
+    dialog.update_or_retry(store_transferor)
     prepare_conversion_of_offer(call.worker, dialog, call.message, profile_guesses)
     if calls.failover.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
         calls.failover.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
-    return is_stored
+    return True
 
 
 def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:

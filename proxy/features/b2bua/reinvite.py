@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.client_request import AckRequest
 from proxy.dialog.bridge import CallPartyReference
+from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.nat import is_private_address, nat_address_for_contact
 from proxy.dialog.route_set import remote_target
@@ -97,6 +98,8 @@ class Reinvite(TimerOwner):
             if transfer_state is None
             else getattr(transfer_state, self.cseq_field_in_transfer_state) or self.allocate_cseq()
         )
+        if transfer_state is not None and not self.cseq and self.transfer.repeat_if_unwritten(self.send_reinvite):
+            return
         recipient = self.transfer.bridged_calls.find_party(self.recipient)
         if recipient is None or not self.cseq:
             self.on_sdp(b"", b"")
@@ -121,7 +124,9 @@ class Reinvite(TimerOwner):
         """Allocate a new CSeq for this re-INVITE, store it in the transfer state and return it.
         Return 0 if the call has ended or the CSeq could not be stored.
         """
-        cseq = self.transfer.bridged_calls.allocate_cseq(self.recipient)
+        party = self.transfer.bridged_calls.find_party(self.recipient)
+        cseq = party.update(allocate_cseq) or 0 if party is not None and party.dialog.is_live else 0
+        self.transfer.has_write_failed = party is not None and party.dialog.commit_failed
         is_stored = cseq and self.transfer.set_transfer_state_fields(**{self.cseq_field_in_transfer_state: cseq})
         return cseq if is_stored else 0
 

@@ -86,7 +86,7 @@ class SessionRefreshReinvite(Reinvite):
             restart_session_timer(record.party(self.recipient), transfer.worker.wall, retry_after_s)
             return True
 
-        transfer.update_stored_state(record_refresh)
+        transfer.update_stored_state(record_refresh, retries=True)
         transfer.in_dialog_sender.on_ping_status(
             self.recipient, EndReason.REINVITE_PING_TIMEOUT, self.sent_epoch, status
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from proxy.dialog.bridge import CallPartyReference, TransferState
@@ -31,6 +32,7 @@ class PersistentTransfer(TimerOwner):
         self.dialog_key = dialog_key
         # if True, a stored state in the dialog belongs to a later transfer
         self.is_detached_from_stored_state = False
+        self.has_write_failed = False  # the last change met a full or locked table
 
     def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
@@ -47,10 +49,10 @@ class PersistentTransfer(TimerOwner):
             None if dialog is None or self.is_detached_from_stored_state else dialog.transfer,
         )
 
-    def update_stored_state(self, change: TransferStateUpdate) -> bool:
+    def update_stored_state(self, change: TransferStateUpdate, retries: bool = False) -> bool:
         """Apply `change` atomically to the stored `TransferState` and its dialog record.
 
-        Return False if nothing changed.
+        Return False if nothing changed. With `retries`, a failed write is repeated later.
         """
         dialog = self.load_dialog()
 
@@ -62,7 +64,18 @@ class PersistentTransfer(TimerOwner):
                 record, transfer_state
             )
 
-        return dialog is not None and not self.is_detached_from_stored_state and bool(dialog.update(edit))
+        self.has_write_failed = False
+        if dialog is None or self.is_detached_from_stored_state:
+            return False
+        is_stored = bool(dialog.commit_change(edit, (dialog,), retries))
+        self.has_write_failed = dialog.commit_failed
+        return is_stored
+
+    def repeat_if_unwritten(self, step: Callable[..., object], *arguments: object) -> bool:
+        """Take a step of the transfer again later if its write has just failed. Return True in that case."""
+        if self.has_write_failed:
+            self.bridged_calls.dialog_tracker.store.queue_commit_retry(partial(step, *arguments))
+        return self.has_write_failed
 
     def set_transfer_state_fields(self, **values: bytes | int) -> bool:
         """Set the fields given as keyword arguments in the `TransferState` in the dialog record.
@@ -76,7 +89,7 @@ class PersistentTransfer(TimerOwner):
                 setattr(transfer_state, name, value)
             return True
 
-        return self.update_stored_state(set_fields)
+        return self.update_stored_state(set_fields, retries=True)
 
     def advance_state_machine(self, event: TransferEvent, **values: bytes | int) -> bool:
         """Apply an event to the transfer's state machine, and store the resulting state (its

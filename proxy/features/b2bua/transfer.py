@@ -206,6 +206,8 @@ class Transfer(TransferorDialog):
         ):
             self._ack_target()
             self._reinvite_transferee()
+        else:
+            self.repeat_if_unwritten(self._offer_target_sdp_to_transferee, transfer_state)
 
     def continue_attended_transfer(self) -> None:
         """Take the next step of an attended transfer. Ask the transfer target for an SDP offer or,
@@ -407,6 +409,8 @@ class Transfer(TransferorDialog):
         """
         if self.advance_state_machine(TransferEvent.SDP_AGREED, transferee_sdp=sdp_answer, target_ack_cseq=cseq):
             self.bridge_calls()
+        else:
+            self.repeat_if_unwritten(self.start_bridging, cseq, sdp_answer)
 
     def bridge_calls(self) -> None:
         """Link the dialog records of the transferee and the transfer target, so that in-dialog
@@ -424,6 +428,8 @@ class Transfer(TransferorDialog):
             return
         if mark_transferee_and_target_as_bridged(self, dialog, state, transferee, transferee_call, target_call):
             self.worker.counters.add(CALL_TRANSFERS_COMPLETED, 1)
+        elif self.repeat_if_unwritten(self.bridge_calls):
+            return
         if state.is_attended:
             self.bridged_calls.notify_owning_worker(state.target_call_key)
         self.complete_transfer()
@@ -457,7 +463,7 @@ class Transfer(TransferorDialog):
         bridge = dialog.bridge
         if bridge is None or bridge.bridged_call_reference is None:
             if transfer_state.has_transferor_left:
-                dialog.update(mark_leg_ended, transfer_state.callee_tag, self.worker.wall_ms)
+                dialog.update_or_retry(mark_leg_ended, transfer_state.callee_tag, self.worker.wall_ms)
             self.close(bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
         parking_state = dialog.parking
@@ -493,6 +499,8 @@ class Transfer(TransferorDialog):
             self.worker.counters.add(CALL_TRANSFERS_FAILED, 1)
             self._log_failure(status)
             self.notify_transferor(status, self.clean_up_after_failure)
+        else:
+            self.repeat_if_unwritten(self.fail, status)
 
     def _log_failure(self, status: bytes) -> None:
         """Log a failed transfer. The level is warning if the call to the transfer target was
@@ -565,7 +573,7 @@ class Transfer(TransferorDialog):
             abandoned[:] = [transfer_state] if transfer_state.has_transferor_left else []
             return True
 
-        self.update_stored_state(record_departure)
+        self.update_stored_state(record_departure, retries=True)
         self.close(bye_end_reason(bool(abandoned[0].transferor_is_caller)) if abandoned else None)
 
     # -- hang-ups ---------------------------------------------------------------------------------
@@ -628,7 +636,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and transfer_state is not None:
-            dialog.update(edit)
+            dialog.update_or_retry(edit)
         self.remove_from_running_transfers()
         if end_reason is not None:
             self.bridged_calls.end_call(self.dialog_key, end_reason)

@@ -49,7 +49,8 @@ class TransferorDialog(PersistentTransfer):
 
         callback = OneShotCallback(on_done)
         if not self.update_stored_state(assign_cseq):
-            callback.on_final_status(0)
+            if on_done is None or not self.repeat_if_unwritten(self.notify_transferor, status, on_done):
+                callback.on_final_status(0)
             return
         headers, body = build_refer_notify_headers_and_body(cseqs[1], status, on_done is not None)
         if on_done is not None:
@@ -93,9 +94,9 @@ class TransferorDialog(PersistentTransfer):
             self.in_dialog_sender.repeat_unconfirmed_bye(transferor, status)
             on_status(status)
 
-        return self.update_stored_state(assign_cseq) and self._send_to_transferor(
-            "BYE", cseqs[0], report, HeadersAndBody()
-        )
+        if not self.update_stored_state(assign_cseq):
+            return self.repeat_if_unwritten(self._send_bye_to_transferor, on_status)
+        return self._send_to_transferor("BYE", cseqs[0], report, HeadersAndBody())
 
     def _send_to_transferor(
         self, method: str, cseq: int, on_status: Callable[[int], None], content: HeadersAndBody

@@ -29,13 +29,18 @@ cdef class DialogCreator:
     cdef readonly DialogTracker dialog_tracker
     cdef readonly GatewayAndTrustedAddresses trusted_addresses
     cdef object _table_reserve
+    cdef dict _unstored_options
     cdef int _calls_before_reserve
     @cython.locals(rules=DialogTrackingSettings)
     cdef int track_invite(self, ForwardingState forwarding_state, list targets, bint stores_sdp) except -1
-    @cython.locals(message=Message, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes)
+    @cython.locals(message=Message, outer_dialog=Dialog, first_branch=bytes)
     cdef bint create(
         self, ForwardingState forwarding_state, unsigned int flags, unsigned int lifetime_s, bytes sharing_tag,
         bint stores_sdp,
+    ) except -1
+    @cython.locals(dialog=Dialog)
+    cdef bint _admit(
+        self, ForwardingState forwarding_state, unsigned int flags, unsigned int lifetime_s, bytes sharing_tag
     ) except -1
     @cython.locals(message=Message, source=Address, nat_address=bytes, listener=Address, account=bytes)
     cdef Dialog _create_record(

@@ -43,6 +43,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
 EMPTY_BYTES = b""
+_MAX_UNSTORED_OPTIONS = 4_096
 
 
 class DialogCreator:
@@ -54,6 +55,8 @@ class DialogCreator:
         self.trusted_addresses = worker.features[GatewayAndTrustedAddresses]
         self._table_reserve = DialogTableReserve(dialog_tracker.store)
         self._calls_before_reserve = 0
+        # the options of INVITEs that got no record, because a later attempt must not lose their pings and time limit
+        self._unstored_options: dict[bytes, tuple[int, int, bytes]] = {}
 
     def track_invite(self, forwarding_state: ForwardingState, targets: list[Target] | None, stores_sdp: bool) -> int:
         """Complete the record of an initial INVITE that is about to be forwarded. Return 0, or 503 to reject it."""
@@ -96,14 +99,25 @@ class DialogCreator:
                 forwarding_state.dialog_id = outer_dialog.did
                 outer_dialog.update_or_retry(_put_dialog_options, FLAG_SPIRALLED, 0, EMPTY_BYTES)
                 return True
+        if self._unstored_options and (earlier := self._unstored_options.pop(message.call_id + message.branch, None)):
+            flags, lifetime_s, sharing_tag = flags | earlier[0], lifetime_s or earlier[1], sharing_tag or earlier[2]
+        if self._admit(
+            forwarding_state, flags | FLAG_STORE_CALLER_SDP if stores_sdp else flags, lifetime_s, sharing_tag
+        ):
+            return True
+        if len(self._unstored_options) >= _MAX_UNSTORED_OPTIONS:
+            del self._unstored_options[next(iter(self._unstored_options))]
+        self._unstored_options[message.call_id + message.branch] = flags, lifetime_s, sharing_tag
+        return False
+
+    def _admit(self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
+        """Give a new call a record. Return False if there is no room for it."""
         if self._calls_before_reserve <= 0:
             self._calls_before_reserve = self._table_reserve.count_calls_before_reserve()
         self._calls_before_reserve -= 1
         if self._calls_before_reserve < 0 and not self._table_reserve.has_share(forwarding_state):
             self.worker.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
             return False
-        if stores_sdp:
-            flags |= FLAG_STORE_CALLER_SDP
         dialog = self._create_record(forwarding_state, flags, lifetime_s, sharing_tag)
         if dialog is None:
             return False
@@ -113,7 +127,7 @@ class DialogCreator:
             self._table_reserve.add_call(forwarding_state, dialog.key)
         if dialog.has_flag(FLAG_CALLER_IS_GATEWAY):
             store_caller_trunk(forwarding_state, dialog)
-        elif message.has(REPLACES) and forwarding_state.authenticated_caller:
+        elif forwarding_state.message.has(REPLACES) and forwarding_state.authenticated_caller:
             cancel_replaced_call(forwarding_state, dialog, self.dialog_tracker)
         return True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 
 from proxy.core.branch import Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
@@ -183,10 +184,17 @@ class ForkTracker(ForkObserver):
             fork.answered_tag = message.to_tag
             payer = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
             self.recent_answers.append((branch.via_branch, fork.answered_tag, payer))
-            if not dialog.is_live and require_bye_after_answer(dialog, message.to_tag):
-                self.byes.sender.send_pending_byes(dialog)
+            if not dialog.is_live or dialog.store.commit_retry_queue:
+                self.hang_up_if_ended(dialog, message.to_tag)
         elif branch.is_gateway and message.status >= 200:
             on_answer_retransmitted(dialog)
+
+    def hang_up_if_ended(self, dialog: Dialog, tag: bytes) -> None:
+        """Send BYE to a gateway whose 2xx has crossed the caller's BYE, once that 2xx is in the record."""
+        if dialog.store.commit_retry_queue.has_changes(dialog.key):
+            dialog.store.queue_commit_retry(partial(self.hang_up_if_ended, dialog, tag))
+        elif not dialog.is_live and require_bye_after_answer(dialog, tag):
+            self.byes.sender.send_pending_byes(dialog)
 
     def _follow_caller(self, fork: ResponseContext, dialog: Dialog) -> None:
         """Send the final response to an INVITE to the caller's new address, if it has one."""
@@ -273,7 +281,7 @@ class ForkTracker(ForkObserver):
             if payload is not None and is_ringing_via_another_node(DialogView(dialog.key, payload), [branch]):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
-        dialog.update(end_early_dialogs_of_callee, tag, branch_contact_and_destination(branch), store.wall_ms)
+        dialog.update_or_retry(end_early_dialogs_of_callee, tag, branch_contact_and_destination(branch), store.wall_ms)
 
     def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
         """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""

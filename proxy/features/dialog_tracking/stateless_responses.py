@@ -20,7 +20,6 @@ from proxy.dialog.store import DialogStore
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.callee_fields import is_gateway_or_rewritten_request_uri, set_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite
-from proxy.features.dialog_tracking.gateway_byes import require_bye_after_answer
 from proxy.features.dialog_tracking.gateway_legs import is_party_at, leads_to_gateway
 from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
@@ -95,8 +94,7 @@ def _on_gateway_answer(call_tracker: CallTracker, dialog: Dialog, response: Mess
     """Remember a gateway's first 2xx, so that its retransmissions are no late answers. Hang up if a BYE crossed it."""
     payer = dialog.get_optional_field(b"forwarded_by") or dialog.account
     call_tracker.forks.recent_answers.append((response.branch, response.to_tag, payer))
-    if not dialog.is_live and require_bye_after_answer(dialog, response.to_tag):
-        call_tracker.sender.send_pending_byes(dialog)
+    call_tracker.forks.hang_up_if_ended(dialog, response.to_tag)
 
 
 def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:

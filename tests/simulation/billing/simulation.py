@@ -86,6 +86,8 @@ class Simulation:
         self._has_pings = scenario.trouble != "silence"
         interval_s = PING_INTERVAL_S if self._has_pings else 24 * _HOUR_S
         settings = DialogSettings(enabled=True, capacity=32, profiles=("caller",), options_ping_interval=interval_s)
+        if scenario.has_failing_writes:  # by default, a call to a phone passes without a CDR if it gets no record
+            settings = settings.model_copy(update={"when_full": "refuse"})
         self.misbehaviour = Misbehaviour(self._random, scenario.trouble)
         self.network = self._start_server(directory, sites, settings, is_tracing)
         self.misbehaviour.on_fault = self.network.trace
@@ -257,8 +259,11 @@ class Simulation:
 
     def _has_failed_setup(self) -> bool:
         """Return True if the server has rejected a call or a transfer, as it may if a write has failed."""
-        rejections = (each for each in self.network.deliveries if not each.is_from_party and each.message.status >= 400)
-        return self.scenario.has_failing_writes and any(each.message.status in (486, 503) for each in rejections)
+        received = [each.message for each in self.network.deliveries if not each.is_from_party]
+        is_rejected = any(
+            each.status in (486, 503) or each.body.startswith(("SIP/2.0 4", "SIP/2.0 5")) for each in received
+        )
+        return self.scenario.has_failing_writes and is_rejected
 
     def _audit(self) -> Iterator[str]:
         results = self.network.read_results()

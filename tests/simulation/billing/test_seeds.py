@@ -38,11 +38,16 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
         assert Simulation(scenario, tmp_path).run() == [], scenario
 
 
-def test_cdrs_of_whole_nodes_agree_with_the_carriers() -> None:
-    # in a process of its own, because it replaces system calls
-    command = [sys.executable, "-m", "tests.simulation.billing", "0-9", "107", "--whole-nodes"]
+@pytest.mark.parametrize(
+    "arguments",
+    ["0-9 107 --whole-nodes", "0-29 57 69 74 81 132 189 243 284 565 740 1014 --failing-writes"],
+    ids=["whole nodes", "failing writes"],
+)
+def test_cdrs_agree_with_the_carriers_in_a_separate_process(arguments: str) -> None:
+    """These runs replace system calls, or the compiled modules."""
+    command = [sys.executable, "-m", "tests.simulation.billing", *arguments.split()]
     result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
-    assert result.stdout == "0 of 11 seeds failed\n", result.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_seeds_cover_every_pair_of_values() -> None:

@@ -101,7 +101,10 @@ class WholeNodeSimulation(Simulation):
                 "listen": {"udp": [f"{_SITE.listener}={_SITE.server}"]},
                 "gateways": {name: each | {"probe": 0} for name, each in describe_gateway_sets(sites).items()},
             }
-            settings["dialog"]["options_ping_interval"] = dialogs.options_ping_interval
+            settings["dialog"] |= {
+                "options_ping_interval": dialogs.options_ping_interval,
+                "when_full": dialogs.when_full,
+            }
             settings["cluster"]["tags"]["vip"]["address"] = PRIVATE_IP
             network.nodes.append(
                 SimulatedNode(number, home, network, settings, build_policy_source(self.scenario.hiding))
