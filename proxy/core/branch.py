@@ -185,10 +185,12 @@ class Branch(TransactionUser):
             fork.on_branch_response_overdue(now)
 
     def follow_moved_phone(self, resends: bool) -> None:
-        """Redirect the client transaction if its phone has registered from another address (rule R33)."""
+        """Redirect the client transaction if its phone has registered from another address (rule R34)."""
         fork, client, target = self.fork, self.client_transaction, self.target
         if fork is None or fork.forwarding is None or client is None or target.next_hop or target.path:
             return
+        if resends and target.push_notification_data is not None:
+            return  # the app gets a new branch when it registers (rule R21)
         worker, dialog, message = fork.worker, fork.forwarding.dialog, fork.forwarding.message
         if dialog is not None and dialog.has_leg():
             device = find_moved_party(worker, dialog.recipient())

@@ -801,11 +801,12 @@ class Fork(ResponseContext):
         if branch.state == RESOLVING_DNS:
             self.close_branch(branch, 487, None, now)
             return
+        if branch.state == PROCEEDING and not branch.is_cancel_pending:  # otherwise the phone has only just responded
+            branch.follow_moved_phone(False)
         branch.is_cancel_pending = branch.state == CALLING
         client = branch.client_transaction
         if client is None or (branch.state != PROCEEDING and not client.address.flow):
             return
-        branch.follow_moved_phone(False)
         try:
             invite = parse(client.datagram)
             address = phone_address_after_reconnect(self.worker, invite, client.address)

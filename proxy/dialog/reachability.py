@@ -1,4 +1,4 @@
-"""When a party last announced a new address, and since when it has missed its pings (rules R33 and R34).
+"""When a party last announced a new address, and since when it has missed its pings (rules R34 and R35).
 
 Each field holds one number for the callee and one for the caller.
 """
@@ -22,6 +22,13 @@ def read_address_time_ms(party: Party) -> int:
 def put_address_time_ms(party: Party, now_ms: int) -> bool:
     """Record that a party's own request has changed its address. Return False if nothing changes."""
     return _put(party, _MOVED_FIELD, now_ms)
+
+
+def put_new_address(party: Party, nat_address: bytes, socket: bytes, since_ms: int) -> bool:
+    """Record that a party has moved without changing its Contact, and return True."""
+    party.nat_address, party.socket = nat_address, socket
+    put_address_time_ms(party, since_ms)
+    return True
 
 
 def read_unreachable_since(party: Party) -> int:

@@ -1,4 +1,4 @@
-"""Recognises a device across changes of its address, so that its calls can follow it (rule R33).
+"""Recognises a device across changes of its address, so that its calls can follow it (rule R34).
 
 Two bindings of an AoR belong to one device if they have the same `+sip.instance`, or else the same Call-ID (RFC 3261
 §10.2). A REGISTER from a new address stores the device's former addresses in the binding. So the AoR and the address

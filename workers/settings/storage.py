@@ -165,8 +165,8 @@ class DialogSettings(SettingsSection):
     """Interval between re-INVITE pings (dialog flag `R` for the caller, `r` for the callee)."""
 
     reconnect_grace: Annotated[WholeSeconds, Field(ge=0, le=86_400), RELOADABLE] = 60
-    """How long a call continues while its pings cannot be delivered, for example because a party's TCP or TLS
-    connection has closed.
+    """How long a call continues while a party misses its pings, on any transport. A phone needs this time to change
+    its network.
     """
 
     race_condition_timeout: Annotated[WholeSeconds, Field(ge=1, le=3_600), RELOADABLE] = 5

@@ -53,9 +53,9 @@ def route_to_party(worker: WorkerContext, party: Party) -> LegRoute:
     contact = party.contact
     if not contact and party.is_gateway():  # a gateway that sent no usable Contact must still get its BYE
         contact = b"sip:" + party.address.partition(b";flow=")[0]
-    route = LegRoute(worker, contact, party.route_set, party.socket, party.nat_address)
-    if (device := find_moved_party(worker, party)) is not None:
-        route.nat_address, route.socket = device_address(device), device.socket
+    device = find_moved_party(worker, party)
+    socket, address = (party.socket, party.nat_address) if device is None else (device.socket, device_address(device))
+    route = LegRoute(worker, contact, party.route_set, socket, address)
     return route.lead_to_party(party)
 
 

@@ -1,4 +1,4 @@
-"""Finds a phone that has registered from another address since its call last heard from it (rule R33)."""
+"""Finds a phone that has registered from another address since its call last heard from it (rule R34)."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def _find_new_binding(
         for binding in bindings:
             if binding.contact == contact and device_address(binding):
                 device = binding
-    if device is None or device_address(device) == addresses[0] or arrival_time_ms(device) < since_ms:
+    if device is None or device_address(device) == addresses[0] or arrival_time_ms(device) <= since_ms:
         return None
     if is_sips(contact) and not has_tls_transport(device.received):
         return None

@@ -59,7 +59,6 @@ from proxy.features.dialog_tracking.setup_state import (
     remove_pending_invite_on_next_write,
     store_pending_invite_state,
 )
-from proxy.features.dialog_tracking.target_refresh import follow_nat_rebinding
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
@@ -116,8 +115,6 @@ class ForkTracker(ForkObserver):
         if message is None:
             if forwarding.dialog is not None and forwarding.message.method == "BYE":
                 self.byes.on_forwarded_bye_result(forwarding, status, branch)
-            elif forwarding.dialog is not None:
-                follow_nat_rebinding(forwarding, forwarding.dialog.sender())
             return
         dialog = self.reload_dialog(fork) if forwarding is None else forwarding.dialog
         if dialog is None or client is None:
@@ -218,8 +215,6 @@ class ForkTracker(ForkObserver):
         dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
         if dialog.has_bridge_state():
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
-        elif not sender_contact:
-            follow_nat_rebinding(forwarding_state, dialog.sender())
 
     def on_fork_succeeded(self, fork: Fork) -> None:  # type: ignore[override]
         """Remember in `fork` which dialog it belongs to, after the first 2xx to its INVITE.

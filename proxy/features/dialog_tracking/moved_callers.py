@@ -1,4 +1,4 @@
-"""Follows a caller that changes its address while its call is ringing (rule R33).
+"""Follows a caller that changes its address while its call is ringing (rule R34).
 
 A phone may wait for the responses at its new address, or abandon the call and place another. Nobody would cancel the
 first call then, and it would be billed if the callee answered.

@@ -1,4 +1,4 @@
-"""Decides whether an in-dialog request may change its sender's address (rules R29 and R33)."""
+"""Decides whether an in-dialog request may change its sender's address (rules R29 and R34)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.dialog.nat import host_of
-from proxy.dialog.reachability import put_address_time_ms, put_unreachable_since
+from proxy.dialog.reachability import put_new_address, put_unreachable_since
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.view import Party
 from proxy.registrar.devices import contact_hostport, device_address
+
+_TARGET_REFRESH_METHODS = ("INVITE", "UPDATE")
 
 
 def check_sender(request: ForwardingState, sender: Party) -> None:
@@ -20,6 +22,10 @@ def check_sender(request: ForwardingState, sender: Party) -> None:
         request.is_sender_unverified = True
     else:
         sender.update(put_unreachable_since, 0)
+        if request.message.method not in _TARGET_REFRESH_METHODS and _is_from_new_port(request, sender):
+            sender.update(
+                put_new_address, request.source.hostport_with_uri_params, sender.socket, request.worker.wall_ms
+            )
 
 
 def _is_from_other_party(request: ForwardingState, sender: Party) -> bool:
@@ -33,7 +39,7 @@ def _is_from_other_party(request: ForwardingState, sender: Party) -> bool:
 def _log_ignored_contact(request: ForwardingState, gateway: Party) -> None:
     """Warn that a gateway's new Contact is not stored, because its request came from an unknown address."""
     contact = remote_target(request.message)
-    if request.message.method in ("INVITE", "UPDATE") and contact and contact != gateway.contact:
+    if request.message.method in _TARGET_REFRESH_METHODS and contact and contact != gateway.contact:
         request.worker.log.warning(
             "Contact ignored: the sender is not in the gateway's set",
             source=request.source.hostport,
@@ -43,18 +49,13 @@ def _log_ignored_contact(request: ForwardingState, gateway: Party) -> None:
         )
 
 
-def follow_nat_rebinding(request: ForwardingState, sender: Party) -> None:
-    """Store the source of a phone behind NAT whose request has been accepted, even if that is no target refresh."""
-    source = request.source.hostport_with_uri_params
-    is_direct = not sender.route_set and request.message.via_count == 1 and not sender.is_gateway()
-    if is_direct and sender.nat_address not in (b"", source) and sender.is_in_call and not request.is_sender_unverified:
-        sender.update(_put_nat_address, source)
-
-
-def _put_nat_address(party: Party, address: bytes) -> bool:
-    party.nat_address = address
-    put_address_time_ms(party, party.dialog.store.wall_ms)
-    return True
+def _is_from_new_port(request: ForwardingState, phone: Party) -> bool:
+    """Return True if a phone's NAT has changed its port. Only a REGISTER or a target refresh can change its host."""
+    source, known, message = request.source, phone.nat_address, request.message
+    if host_of(known) != source.host or known == source.hostport_with_uri_params or phone.is_gateway():
+        return False
+    is_same_socket = request.worker.server_identity.listener_by_socket.get(phone.socket) == request.listener
+    return is_same_socket and message.via_count == 1 and message.cseq > phone.cseq
 
 
 def _list_addresses(worker: WorkerContext, party: Party) -> list[bytes]:

@@ -18,6 +18,7 @@ from proxy.dialog.local_requests import (
     HeadersAndBody,
     build_in_dialog_request,
 )
+from proxy.dialog.reachability import put_new_address
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
@@ -136,6 +137,9 @@ class DialogClient:
         except BadMessage:
             request.on_status(0)
             return
+        if method == "OPTIONS" and route.closed_flow is None and route.nat_address != party.nat_address:
+            # A binding remembers only its last few addresses, and may expire during the call.
+            party.update(put_new_address, route.nat_address, route.socket, self.worker.wall_ms)
         if request.content.body and method in SESSION_UPDATE_METHODS:  # continue its SDP session (RFC 3264 §8)
             sdp = self.bridged_calls.sdp_to_send(party.reference, method, request.content.body)
             request.content = replace(request.content, body=sdp)

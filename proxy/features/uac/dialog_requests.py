@@ -276,7 +276,7 @@ class InDialogSender(ByeSender):
     def _on_ping_unanswered(
         self, reference: CallPartyReference, reason: EndReason, sent_epoch: int, sent_at_ms: int, has_timed_out: bool
     ) -> None:
-        """Handle a ping whose response is overdue, and later its timeout (rule R34)."""
+        """Handle a ping whose response is overdue, and later its timeout (rule R35)."""
         party = self.load_owned_party(reference)
         if party is None or not party.dialog.is_live or party.dialog.sharing_tag_epoch() != sent_epoch:
             return

@@ -1,4 +1,4 @@
-"""Decides whether a party that misses its pings is lost, or may be changing its network (rule R34)."""
+"""Decides whether a party that misses its pings is lost, or may be changing its network (rule R35)."""
 
 from __future__ import annotations
 

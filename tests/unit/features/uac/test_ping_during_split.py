@@ -38,7 +38,7 @@ def answered_call(directory: Path, peer_state: int) -> Flow:
 @pytest.mark.parametrize(
     ("steps", "reason", "is_timeout"),
     [
-        (["ack alice", "wait 30", "sweep", "wait 33"], "Ping Timeout", True),
+        (["ack alice", "wait 30", "sweep", "wait 30", "sweep", "wait 33"], "Ping Timeout", True),
         (["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS", "wait 1"], "Ping Timeout", False),
         (["wait 61", "sweep"], "Setup Timeout", True),
     ],
