@@ -19,11 +19,6 @@ from proxy.core.branch_states import (
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.next_hop.moved_phones import (
-    find_moved_party,
-    find_moved_phone,
-    redirect_transaction,
-)
 from proxy.core.reply import ReplyRewriter
 from proxy.dialog.nat import nat_address_for_contact
 from proxy.dialog.route_set import remote_target
@@ -178,28 +173,10 @@ class Branch(TransactionUser):
             fork.on_branch_resolved(self, dns_result)
 
     def on_response_overdue(self, client_transaction: Transaction, now: float) -> None:
-        """Follow a phone that has moved, and notify the fork that the client transaction still has no response."""
+        """Notify the fork that the client transaction still has no response."""
         fork = self.fork
         if client_transaction is self.client_transaction and fork is not None:
-            self.follow_moved_phone(True)
             fork.on_branch_response_overdue(now)
-
-    def follow_moved_phone(self, resends: bool) -> None:
-        """Redirect the client transaction if its phone has registered from another address (rule R34)."""
-        fork, client, target = self.fork, self.client_transaction, self.target
-        if fork is None or fork.forwarding is None or client is None or target.next_hop or target.path:
-            return
-        if resends and target.push_notification_data is not None:
-            return  # the app gets a new branch when it registers (rule R21)
-        worker, dialog, message = fork.worker, fork.forwarding.dialog, fork.forwarding.message
-        if dialog is not None and dialog.has_leg():
-            device = find_moved_party(worker, dialog.recipient())
-        elif target.aor or (message.to_tag and target.received):
-            user_uri = b"sip:" + target.aor if target.aor else message.to_uri
-            device = find_moved_phone(worker, user_uri, target.uri, client.address.hostport_with_uri_params)
-        else:
-            return
-        redirect_transaction(client, device, resends)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Clear this branch's reference to its `Fork` when its client transaction is removed,

@@ -30,6 +30,7 @@ from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.loop_detection import spiral_count
 from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
+from proxy.core.next_hop.moved_phones import follow_branch
 from proxy.core.privacy import edits_to_remove_asserted_identity, has_privacy_header
 from proxy.core.response_context import ResponseContext
 from proxy.core.rewritten_routes import restore_record_route
@@ -545,7 +546,12 @@ class Fork(ResponseContext):
 
         An INVITE has already had its 100. Its responses may be arriving at another node that shares
         this node's anycast address, and in that case this fork is ended.
+
+        Any request follows a phone that has registered from another address (rule R34).
         """
+        for branch in self.branches:
+            if branch.state == CALLING and not branch.is_failover_stopped:
+                follow_branch(self.forwarding, branch, True)
         if self.is_invite:
             self._end_if_other_worker_has_call(now)
         elif not self.final_status and not self.server_transaction.datagram:
@@ -802,7 +808,7 @@ class Fork(ResponseContext):
             self.close_branch(branch, 487, None, now)
             return
         if branch.state == PROCEEDING and not branch.is_cancel_pending:  # otherwise the phone has only just responded
-            branch.follow_moved_phone(False)
+            follow_branch(self.forwarding, branch, False)
         branch.is_cancel_pending = branch.state == CALLING
         client = branch.client_transaction
         if client is None or (branch.state != PROCEEDING and not client.address.flow):

@@ -20,10 +20,7 @@ from proxy.core.next_hop.flows import (
     switch_target_to_reconnected_flow,
 )
 from proxy.core.next_hop.leg_route import LegRoute
-from proxy.core.next_hop.moved_phones import (
-    find_moved_party,
-    find_moved_phone,
-)
+from proxy.core.next_hop.moved_phones import find_moved_party, find_moved_phone
 from proxy.dialog.nat import host_of, is_private_address
 from proxy.dialog.validation import is_same_user_host_and_port
 from proxy.dialog.view import Party

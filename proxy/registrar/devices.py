@@ -10,12 +10,20 @@ from __future__ import annotations
 from zlib import crc32
 
 from proxy.constants import SIP_PORT
-from proxy.errors import BadMessage
-from proxy.registrar.binding import Binding
+from proxy.errors import BadMessage, CorruptRecord
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import MOVES_FIELD, REGISTERED_FROM_HOSTS_FIELD, REGISTERED_SINCE_FIELD, TOMBSTONE_FLAG
 from proxy.sip.uri import parse_uri
 
 _MAX_FORMER_ADDRESSES = 6
+
+
+def list_bindings(record: bytes | None) -> list[Binding]:
+    """Decode a location record; one that is empty or corrupt has no bindings."""
+    try:
+        return decode_bindings(record) if record else []
+    except CorruptRecord:
+        return []
 
 
 def contact_hostport(contact: bytes) -> bytes:

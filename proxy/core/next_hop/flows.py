@@ -9,12 +9,8 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import address_if_ip_literal
-from proxy.core.next_hop.moved_phones import (
-    list_bindings,
-    read_location_record,
-)
 from proxy.core.signing.binding_token import read_binding_token
-from proxy.registrar.devices import find_device, is_other_device
+from proxy.registrar.devices import find_device, is_other_device, list_bindings
 from proxy.registrar.lookup import Target, target_for
 from proxy.shm.flows import FlowTables
 from proxy.sip.address import Address, parse_hostport_with_uri_params
@@ -53,7 +49,7 @@ def switch_target_to_reconnected_flow(worker: WorkerContext, aor: bytes, target:
     user, is_same_transport = old_uri.user, False
     token = read_binding_token(worker.branch_and_route_signer, aor)  # a PBX may put the registered Contact into To
     phones = worker.registrar.lookup_targets(parse_uri(b"sip:" + token.aor if token else aor), "", worker.wall)
-    bindings = list_bindings(read_location_record(worker, b"sip:" + phones[0].aor)) if phones else []
+    bindings = list_bindings(worker.registrar.location_table.read(phones[0].aor)) if phones else []
     device = find_device(bindings, target.received, target.uri)
     others = [each.contact for each in bindings if each.contact != target.uri and is_other_device(each, device)]
     for phone in filter_reachable_targets(worker, [phone for phone in phones if phone.uri not in others]):

@@ -19,9 +19,7 @@ from proxy.core.next_hop.locate import (
     hop_address_if_ip_literal,
     next_hop,
 )
-from proxy.core.next_hop.moved_phones import (
-    find_moved_party,
-)
+from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.dialog.layout import FLAG_SPIRALLED
 from proxy.dialog.local_requests import in_dialog_destination_of
 from proxy.dialog.nat import host_of, is_private_address

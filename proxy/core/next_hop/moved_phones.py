@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.reachability import read_address_time_ms
 from proxy.dialog.view import Party
-from proxy.errors import BadMessage, CorruptRecord
-from proxy.registrar.binding import Binding, decode_bindings
-from proxy.registrar.devices import arrival_time_ms, contact_hostport, device_address, find_device
+from proxy.errors import BadMessage
+from proxy.registrar.binding import Binding
+from proxy.registrar.devices import arrival_time_ms, contact_hostport, device_address, find_device, list_bindings
 from proxy.registrar.layout import MOVES_FIELD
 from proxy.registrar.lookup import has_tls_transport, is_sips
 from proxy.sip.address import Address, parse_hostport_with_uri_params
@@ -27,14 +29,6 @@ def read_location_record(worker: WorkerContext, uri: bytes) -> bytes:
         return registrar.location_table.read(registrar.rules.domains.aor_key_for_uri(parse_uri(uri))) or b""
     except BadMessage:
         return b""
-
-
-def list_bindings(record: bytes) -> list[Binding]:
-    """Decode a location record; one that is empty or corrupt has no bindings."""
-    try:
-        return decode_bindings(record) if record else []
-    except CorruptRecord:
-        return []
 
 
 def find_moved_party(worker: WorkerContext, party: Party) -> Binding | None:
@@ -80,6 +74,21 @@ def _find_new_binding(
         return None
     # Only the node with this listener has the phone's connection or NAT mapping.
     return device if device.socket in worker.server_identity.listener_by_socket else None
+
+
+def follow_branch(request: ForwardingState | None, branch: Branch, resends: bool) -> None:
+    """Redirect a branch whose phone has moved. `request` is None after another branch has answered."""
+    client, target = branch.client_transaction, branch.target
+    if request is None or client is None or target.next_hop or target.path:
+        return
+    if resends and target.push_notification_data is not None:
+        return  # the app gets a new branch when it registers (rule R21)
+    if request.dialog is not None and request.dialog.has_leg():
+        redirect_transaction(client, find_moved_party(request.worker, request.dialog.recipient()), resends)
+    elif target.aor or (request.message.to_tag and target.received):
+        user_uri = b"sip:" + target.aor if target.aor else request.message.to_uri
+        device = find_moved_phone(request.worker, user_uri, target.uri, client.address.hostport_with_uri_params)
+        redirect_transaction(client, device, resends)
 
 
 def redirect_transaction(transaction: Transaction, device: Binding | None, resends: bool) -> bool:

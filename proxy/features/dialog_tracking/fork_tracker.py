@@ -11,10 +11,7 @@ from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import ForkObserver
-from proxy.core.next_hop.moved_phones import (
-    find_moved_party,
-    redirect_transaction,
-)
+from proxy.core.next_hop.moved_phones import find_moved_party, redirect_transaction
 from proxy.core.privacy import has_privacy_header
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.request import ServerRequest
@@ -158,7 +155,7 @@ class ForkTracker(ForkObserver):
         if forwarding is None:  # the callee retransmits its 2xx
             self._follow_caller(fork, dialog)
         elif forwarding.authenticated_caller and message.status < 200 and dialog.state < STATE_EARLY:
-            self._ringing_callers.watch(fork)
+            self._ringing_callers.watch(fork)  # type: ignore[arg-type]
         if message.status < 200:
             dialog.on_provisional(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags

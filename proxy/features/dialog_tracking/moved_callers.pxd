@@ -8,7 +8,6 @@ from proxy.transaction.timers cimport TimerOwner
 cdef double _CHECK_INTERVAL_S
 
 
-@cython.final
 cdef class RingingCallers(TimerOwner):
     cdef WorkerContext worker
     cdef list _forks

@@ -7,14 +7,14 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import get_topology_hiding_hooks
-from proxy.core.next_hop.moved_phones import list_bindings, read_location_record
+from proxy.core.next_hop.moved_phones import read_location_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_END_REQUESTED
 from proxy.dialog.record import dialog_key, is_record_well_formed
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView
-from proxy.registrar.devices import find_device
+from proxy.registrar.devices import find_device, list_bindings
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.headers import split_commas
 from proxy.sip.references import split_replaces_value
