@@ -45,9 +45,12 @@ def find_moved_party(worker: WorkerContext, party: Party) -> Binding | None:
 
 
 def find_moved_phone(worker: WorkerContext, user_uri: bytes, contact: bytes, address: bytes) -> Binding | None:
-    """Return the new binding of a user's phone that has left `address`, or None. This needs no dialog record."""
+    """Return the new binding of a user's phone that has left `address`, or None.
+
+    Without a dialog record the age of `address` is unknown, so it counts for as long as a binding has it.
+    """
     record = read_location_record(worker, user_uri)
-    if not _may_have_moved(record, address):
+    if not record or address in record:
         return None
     return _find_new_binding(worker, record, user_uri, contact, (address,), 0)
 
@@ -85,9 +88,14 @@ def follow_branch(request: ForwardingState | None, branch: Branch, resends: bool
         return  # the app gets a new branch when it registers (rule R21)
     if request.dialog is not None and request.dialog.has_leg():
         redirect_transaction(client, find_moved_party(request.worker, request.dialog.recipient()), resends)
-    elif target.aor or (request.message.to_tag and target.received):
-        user_uri = b"sip:" + target.aor if target.aor else request.message.to_uri
-        device = find_moved_phone(request.worker, user_uri, target.uri, client.address.hostport_with_uri_params)
+    elif target.aor:
+        user_uri, addresses = b"sip:" + target.aor, (client.address.hostport_with_uri_params,)
+        record = read_location_record(request.worker, user_uri)
+        if _may_have_moved(record, target.received):
+            device = _find_new_binding(request.worker, record, user_uri, target.uri, addresses, branch.sent_at_ms)
+            redirect_transaction(client, device, resends)
+    elif request.message.to_tag and target.received:
+        device = find_moved_phone(request.worker, request.message.to_uri, target.uri, target.received)
         redirect_transaction(client, device, resends)
 
 
