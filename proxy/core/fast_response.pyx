@@ -216,7 +216,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         p, &offsets, fork, branch, client
     ):
         return False
-    if offsets.contact and fork.forwarding.adds_record_route and may_have_rewritten_route(worker, data, branch):
+    if offsets.contact and fork.forwarding.adds_record_route and may_need_route_repair(fork, data, branch):
         return False
     if message is not None:
         complete_message(message, status, fork.forwarding.message, client.key)
@@ -248,10 +248,10 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     return True
 
 
-cdef inline bint may_have_rewritten_route(WorkerContext worker, bytes data, Branch branch) except -1:
-    """Return True if a response has a signed Record-Route entry, but none with our address (rewritten_routes.py)."""
-    cdef bytes own_route = worker.server_identity.record_route_prefix(branch.listener, branch.target.our_name)
-    return own_route not in data and b";k=" in data
+cdef inline bint may_need_route_repair(Fork fork, bytes data, Branch branch) except -1:
+    """Return True if `restore_record_route` may change a response."""
+    cdef bytes own_route = fork.worker.server_identity.record_route_prefix(branch.listener, branch.target.our_name)
+    return own_route not in data and (fork.is_in_dialog or b";k=" in data)
 
 
 cdef inline void record_header_line(

@@ -45,7 +45,7 @@ from proxy.limits.counters import (
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
-from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
+from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer import Transaction, TransactionUser
@@ -364,8 +364,8 @@ class Fork(ResponseContext):
             branch.response_header_edits = ()
             if status < 300 and client is not None and message.has(CONTACT):
                 own_route = self.worker.server_identity.record_route_prefix(client.listener, branch.target.our_name)
-                if not self.is_in_dialog and message.has(RECORD_ROUTE) and own_route not in message.data:
-                    message = restore_record_route(self.worker.branch_and_route_signer, message, own_route)
+                if (self.final_status or self.forwarding.adds_record_route) and own_route not in message.data:
+                    message = restore_record_route(self, branch, message, own_route)
                 self.store_callee_nat_address(message, branch, client)
             if has_privacy_header(message):
                 privacy_edits = edits_to_remove_asserted_identity(self.worker, message, self.server_transaction.address)

@@ -10,16 +10,24 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from proxy.core.branch import Branch
 from proxy.core.forwarding import ForwardingState
+from proxy.core.local_names import ServerIdentity
 from proxy.core.privacy import is_trusted_address
+from proxy.core.response_context import ResponseContext
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.headers import NameAddr
 from proxy.sip.message import Message, parse
-from proxy.sip.uri import parse_uri
+from proxy.sip.uri import Uri, parse_uri
 
 _SIGNED_ENTRY: Final = re.compile(rb"(?P<address><sips?:[^<>]*?;lr)(?P<params>[^<>]*);k=(?P<signature>[0-9a-f]{16})>")
 _DIALOG_ID: Final = re.compile(rb";did=([^;]*)")
+
+
+def has_own_host(identity: ServerIdentity, uri: Uri) -> bool:
+    """Return True if a URI has the host of one of our listeners, whatever its port is."""
+    return any(host == uri.host for host, _ in identity.local_host_ports)
 
 
 def is_position_of_own_route(forwarding: ForwardingState, routes: list[NameAddr]) -> bool:
@@ -28,11 +36,23 @@ def is_position_of_own_route(forwarding: ForwardingState, routes: list[NameAddr]
     if forwarding.own_route_count:  # the second of a pair (RFC 5658)
         return forwarding.own_route_count == 1 and first.param(b"r2") is not None
     worker = forwarding.worker
-    return worker.server_identity.is_local_user_uri(first) or is_trusted_address(worker, forwarding.source)
+    return has_own_host(worker.server_identity, first) or is_trusted_address(worker, forwarding.source)
 
 
-def restore_record_route(signer: BranchAndRouteSigner, response: Message, own_prefix: bytes) -> Message:
-    """Put `own_prefix`, which a response lacks, back into its top Record-Route if that has our signature."""
+def restore_record_route(fork: ResponseContext, branch: Branch, response: Message, own_prefix: bytes) -> Message:
+    """Repair a 1xx or 2xx that lacks our Record-Route entry, which starts with `own_prefix`."""
+    if not fork.is_in_dialog:
+        return _restore_address(fork.worker.branch_and_route_signer, response, own_prefix)
+    if fork.final_status or response.has(RECORD_ROUTE) or response.cseq_method not in ("NOTIFY", "SUBSCRIBE"):
+        return response
+    # A phone need not copy the header, but without it `rewrite_contact` makes this server the remote target.
+    request = parse(fork.forwarding.build_branch_request(branch.target, branch.via_branch, branch.listener, 0))
+    lines = b"".join(b"\r\nRecord-Route: " + value for value in request.headers(RECORD_ROUTE))
+    return parse(response.data.replace(b"\r\n\r\n", lines + b"\r\n\r\n", 1))
+
+
+def _restore_address(signer: BranchAndRouteSigner, response: Message, own_prefix: bytes) -> Message:
+    """Put `own_prefix` back into a response's top Record-Route, if that has our signature."""
     entry = _SIGNED_ENTRY.match(response.header(RECORD_ROUTE) or b"")
     if entry is None:
         return response
