@@ -12,7 +12,8 @@ from proxy.shm.profile_table import DialogProfileTable
 
 GATEWAY_CALLS_PROFILE = b"gateway"  # built-in profile of the calls on each gateway
 PARKED_CALLS_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
-BUILTIN_PROFILES = (GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE)
+CALL_INDEX_PROFILE = b"sipherd_index"  # built-in profile of the calls with each label (call_index.py)
+BUILTIN_PROFILES = (GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE, CALL_INDEX_PROFILE)
 # Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
 # group is limited to this node's quota, which is stored as `COUNT_WHEN_QUOTA_IS_FULL` minus the
 # channels

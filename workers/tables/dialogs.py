@@ -87,9 +87,10 @@ def _create_dialog_profile_table(context: TableSetupContext) -> DialogProfileTab
     profiles_per_call = min(1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_PROFILES_PER_DIALOG)
     uses_quotas = gateway_quota_cluster_id(config) > 0
     profiles_per_call += uses_quotas + site_profile_count
+    labels = capacity  # call_index.py
     profiles = DialogProfileTable.create(
         None,
-        MAX_GATEWAYS * (1 + uses_quotas) + value_profile_count * capacity * 3 // 2,
+        MAX_GATEWAYS * (1 + uses_quotas) + value_profile_count * capacity * 3 // 2 + labels,
         profiles_per_call * capacity * 2,
         hash_seed=secrets.randbits(63),
     )

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 
-from proxy.core.signing.encryption import encrypt_token
+from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import TopologyHidingState, build_topology_hiding_contact
+from proxy.dialog.topology_hiding import HIDING_STATE_FIELD_COUNT, TopologyHidingState, build_topology_hiding_contact
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
+from proxy.sip.uri import Uri
 
 MASKED_CALL_ID_PREFIX = b"th"
 # a token (RFC 3261 §25.1) or empty
@@ -36,6 +37,19 @@ def _external_contact(
         signer, EMPTY_ENCRYPTION_CONTEXT, [party, contact, *hiding_state.to_fields()], True
     )
     return build_topology_hiding_contact(hiding_state, party, contact, info)
+
+
+def read_masked_contact(signer: BranchAndRouteSigner, uri: Uri) -> tuple[bytes, TopologyHidingState] | None:
+    """Decrypt a party's real Contact and the topology hiding state from a URI's `thinfo` parameter.
+    Return None if the parameter is missing or invalid.
+    """
+    text = uri.param(b"thinfo")
+    if not text:
+        return None
+    texts = decrypt_token(signer, EMPTY_ENCRYPTION_CONTEXT, text, True)
+    if len(texts) != 2 + HIDING_STATE_FIELD_COUNT or texts[0] != uri.param(b"th"):
+        return None
+    return texts[1], TopologyHidingState(*texts[2:])
 
 
 def header_changes_to_hide_contacts(

@@ -14,7 +14,6 @@ from proxy.features.topology_hiding.b2bua_tags cimport (
     encode_masking_flags_and_cseq_offset,
 )
 from proxy.features.topology_hiding.external_headers cimport remove_header_lines, rewrite_message
-from proxy.core.signing.encryption cimport decrypt_token
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.headers cimport split_commas
@@ -35,7 +34,6 @@ cdef tuple _restore_target_and_route(
     BranchAndRouteSigner signer, Message request, bytes party, bytes contact,
     TopologyHidingState hiding_state
 )
-cdef tuple _hiding_state_from_contact(WorkerContext worker, Uri uri)
 @cython.locals(dialog=Dialog, hiding_state=TopologyHidingState, is_caller=bint, payload=bytes,
                leg=Py_ssize_t,
                contact=bytes)

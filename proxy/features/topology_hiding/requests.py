@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING
 
 import cython
 
-from proxy.core.signing.encryption import decrypt_token
+from proxy.core.rewritten_routes import has_own_host
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     FLAG_KEEP_CONTACT_USER,
-    HIDING_STATE_FIELD_COUNT,
     TopologyHidingState,
     move_user_part_to_parameters,
     put_callee_cseq_offset,
@@ -32,16 +31,16 @@ from proxy.features.topology_hiding.b2bua_tags import (
     header_changes_to_restore_dialog_ids,
     to_tag_from_replaces,
 )
-from proxy.features.topology_hiding.external_headers import (
-    EMPTY_ENCRYPTION_CONTEXT,
-    HeaderLineChanges,
-    remove_header_lines,
-    rewrite_message,
-)
-from proxy.features.topology_hiding.replaces import (
+from proxy.features.topology_hiding.dialog_references import (
     find_referenced_dialog,
     translate_dialog_reference_headers,
     translate_replaces,
+)
+from proxy.features.topology_hiding.external_headers import (
+    HeaderLineChanges,
+    read_masked_contact,
+    remove_header_lines,
+    rewrite_message,
 )
 from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY
 from proxy.sip.header_ids import REPLACES, ROUTE
@@ -82,12 +81,10 @@ def restore_topology_in_request(
     if direction not in (DIRECTION_TO_CALLER, DIRECTION_TO_CALLEE):
         return None
     # Asterisk's `rewrite_contact` gives our Contact the source port of a connection that this server has opened.
-    if not worker.server_identity.is_ours(uri) and not (
-        uri.transport and worker.server_identity.serves_domain(uri.host)
-    ):
+    if not worker.server_identity.is_ours(uri) and not (uri.transport and has_own_host(worker.server_identity, uri)):
         return None
     from_callee = direction == DIRECTION_TO_CALLER
-    match = _hiding_state_from_contact(worker, uri)
+    match = read_masked_contact(signer, uri)
     if match is not None:
         restored = _with_internal_ids(signer, request, encode_masking_flags_and_cseq_offset(match[1], from_callee))
         return _restore_target_and_route(signer, restored, direction, match[0], match[1])
@@ -160,19 +157,6 @@ def _restore_target_and_route(
     if not contact:
         raise BadMessage("Topology-hidden Contact without a target")
     return parse(rewrite_message(request, changes, lines, contact)), dialog_state
-
-
-def _hiding_state_from_contact(worker: WorkerContext, uri: Uri) -> tuple[bytes, TopologyHidingState] | None:
-    """Decrypt a party's real Contact and the topology hiding state from a URI's `thinfo` parameter.
-    Return None if the parameter is missing or invalid.
-    """
-    text = uri.param(b"thinfo")
-    if not text:
-        return None
-    texts = decrypt_token(worker.branch_and_route_signer, EMPTY_ENCRYPTION_CONTEXT, text, True)
-    if len(texts) != 2 + HIDING_STATE_FIELD_COUNT or texts[0] != uri.param(b"th"):
-        return None
-    return texts[1], TopologyHidingState(*texts[2:])
 
 
 def _hiding_state_from_dialog(
