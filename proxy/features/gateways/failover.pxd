@@ -10,6 +10,7 @@ from proxy.features.gateways.affinity cimport follows_registrations, has_user_af
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
 from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
+from proxy.features.gateways.related_calls cimport find_gateway_of_related_call
 from proxy.features.gateways.results cimport record_gateway_result
 from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, can_retry_with_credentials
 from proxy.gateways.selection cimport GatewaySelector

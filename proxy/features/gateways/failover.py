@@ -26,6 +26,7 @@ from proxy.features.gateways.backend_auth import on_backend_failure
 from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
 from proxy.features.gateways.registrars import find_registrar, store_registrar
+from proxy.features.gateways.related_calls import find_gateway_of_related_call
 from proxy.features.gateways.results import record_gateway_result
 from proxy.features.gateways.trunk_auth import TrunkAuthentication, can_retry_with_credentials, on_credentials_rejected
 from proxy.features.toll_fraud.protected import canonical_uri_host
@@ -267,7 +268,13 @@ class GatewayFailover:
             return gateway
         if len(members.members) < 2 or request.method == "REGISTER":
             return None
-        return find_registrar(request, members, self.policy_key) if follows_registrations(members) else None
+        # A held call overrides neither the policy's key nor the prices of least-cost routing.
+        follows_held_call = request.forwarding.is_invite and not self.policy_key and isinstance(self.gateway_set, str)
+        sources = self.gateways.index_by_source_address
+        gateway = find_gateway_of_related_call(request.forwarding, members, sources, follows_held_call)
+        if gateway is None and follows_registrations(members):
+            return find_registrar(request, members, self.policy_key)
+        return gateway
 
     def _should_wait_for_channel_quota(self) -> bool:
         return self.may_wait_for_channel_quota and is_node_quota_exhausted(

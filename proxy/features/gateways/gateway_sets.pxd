@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.core.context cimport WorkerContext
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.gateways.affinity cimport GatewayAuthChallengeTracker
@@ -24,6 +25,7 @@ cdef class Gateways(Feature):
     cdef public GatewayAuthChallengeTracker digest_retry_affinity
     cdef public GatewaysBySourceAddress index_by_source_address
     cdef dict _by_name, _subsets_by_lb_resource
+    cpdef object on_in_dialog_request(self, ForwardingState forwarding_state, object policy)
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)
     @cython.locals(timeouts=FailoverTimeouts)

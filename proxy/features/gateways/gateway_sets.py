@@ -9,13 +9,15 @@ from typing import Any
 from proxy.constants import TRANSPORT_SPECS
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
-from proxy.core.hooks import Feature
+from proxy.core.forwarding import ForwardingState
+from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
 from proxy.core.request import ServerRequest
 from proxy.dialog.trunk import Trunk
 from proxy.features.gateways.affinity import GatewayAuthChallengeTracker
 from proxy.features.gateways.channels import active_call_count
+from proxy.features.gateways.related_calls import note_hold_state
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
@@ -104,6 +106,12 @@ class Gateways(Feature):
         uri = parse_uri(b"sip:" + gateway.address)
         port = uri.port or TRANSPORT_SPECS[address.transport].default_port
         return Trunk(b"" if is_ip_address(uri.host) else uri.host.lower(), port, gateway.advertised_hostport)
+
+    def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
+        """Note whether a phone puts its call on hold, so that its next call can go to the same gateway."""
+        if forwarding_state.is_invite and forwarding_state.dialog_id and len(self._by_name) > 1:
+            note_hold_state(forwarding_state)
+        return policy
 
     def on_all_branches_failed(self, request: ServerRequest, fork: Fork, now: float) -> bool:
         """Send an in-dialog request again with credentials if a gateway has challenged it."""
