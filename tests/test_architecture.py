@@ -54,6 +54,7 @@ FEATURES = (
     "media",
     "gateways",
     "caller_id",
+    "pbx_accounts",
     "uac",
     "redirect",
     "pickup",

@@ -167,8 +167,9 @@ subscriber_table = _table(
     _text_column("ha1_sha256", 64),
     _text_column("ha1_sha512t256", 64),
     Column("ha1b", _char_type(64), nullable=False, server_default="", info={"optional": True}),
-    # NULL by default, so that a row has the same replication checksum with and without this column
+    # NULL by default, so that a row has the same replication checksum with and without these columns
     Column("suspended", SmallInteger, nullable=True, info={"optional": True}),
+    Column("pbx", SmallInteger, nullable=True, info={"optional": True}),
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )

@@ -175,6 +175,7 @@ def test_user_is_returned_without_credentials(shared):
         "domain": "example.com",
         "algorithms": ["MD5", "SHA-256", "SHA-512-256"],
         "suspended": False,
+        "pbx": False,
     }
     assert api.request_and_assert_status(200, "GET", "users/alice%40Example.COM.") == alice
     assert api.request_and_assert_status(200, "GET", "users") == {"items": [alice], "next": None}
@@ -391,6 +392,22 @@ async def on_request(request):
             request.change_uri(user="+4930110")
         await request.relay_to("carriers")
 """
+
+
+def test_pbx_account_gets_the_dialled_alias(start, tmp_path):
+    policy = 'import sipherd\n@sipherd.on_request("MESSAGE")\nasync def route(request):\n'
+    (tmp_path / "policy.py").write_text(policy + "    request.relay(await request.lookup_number())\n")
+    api, node = start(f'[routing]\nscript = "{tmp_path}/policy.py"\n[auth]\nenabled = true\n')
+    api.request_and_assert_status(201, "PUT", ALICE, {"password": SECRET})
+    api.request_and_assert_status(201, "PUT", "aliases/4711@example.com", {"user": "alice@example.com"})
+    with Phone("s", ("127.0.0.1", node.port)) as pbx:
+        node.ctl("ul_add", table_name="location", aor="alice@example.com", contact=pbx.contact[1:-1], expires=60)
+        for body, user in (({}, "s"), ({"pbx": True}, "4711"), ({}, "4711"), ({"pbx": False}, "s")):
+            assert api.request_and_assert_status(200, "PUT", ALICE, body)["pbx"] == (user == "4711")
+            pbx.send(pbx.build_request("MESSAGE", "sip:4711@example.com"))
+            pbx.respond(message := pbx.expect(method="MESSAGE"), 200, "OK")
+            pbx.expect(200)
+            assert message.uri == f"sip:{user}@{pbx.address}"
 
 
 @only_on("sqlite")

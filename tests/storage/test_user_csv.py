@@ -22,7 +22,7 @@ from workers.storage.subscribers import ROWS_PER_STATEMENT
 
 HEADER = "username,domain,password\n"
 PLAIN = f"{HEADER}alice,example.com,pä ss\n007,example.com,0123\n"
-USERS = "SELECT username, domain, password, ha1, ha1_sha256, ha1b, suspended FROM subscriber ORDER BY 1, 2"
+USERS = "SELECT username, domain, password, ha1, ha1_sha256, ha1b, suspended, pbx FROM subscriber ORDER BY 1, 2"
 on_sqlite = only_on("sqlite")
 
 
@@ -178,6 +178,7 @@ def test_export_imports_again_unchanged(db, engine, rows):
     assert "2 changed" in db.load(PLAIN.replace("0123", "new").replace("ss\n", "sse\n"))[0]
     with engine.begin() as connection:
         connection.exec_driver_sql("INSERT INTO subscriber (username, domain, suspended) VALUES ('#off', 'x', 1)")
+        connection.exec_driver_sql("UPDATE subscriber SET pbx = 1 WHERE username = '+4930123'")
     before, exported = rows(USERS), db.export()
     cells = [cell for row in csv.reader(io.StringIO(exported)) for cell in row]
     assert {"'+4930123", "'=1+1", "''-1"} < {*cells}

@@ -90,6 +90,8 @@ class User(RequestBody):
     suspended: bool = Field(default_factory=bool)
     """A suspended user can neither register nor call, except for emergency calls. If omitted, it is kept."""
 
+    pbx: bool = Field(default_factory=bool)
+    """A PBX account gets the dialled alias in the Request-URI, and may forward calls. If omitted, it is kept."""
     end_calls: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
     """End the user's current calls, except for emergency calls. Needs `[dialog] enabled`."""
 

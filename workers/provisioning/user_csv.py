@@ -11,6 +11,7 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from proxy.errors import SipherdError
+from proxy.features.auth.user_queries import USER_FLAGS
 from proxy.storage import schema
 from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import check_password, is_password_placeholder, without_null
@@ -19,7 +20,7 @@ from workers.provisioning.store import ChangedRecords
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import UserAddress, aliases_of
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, is_suspended_row
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, read_user_flags
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     DIGEST_HEX_LENGTH_BY_COLUMN,
@@ -28,9 +29,9 @@ from workers.storage.subscribers import (
     SubscriberWriteResult,
 )
 
-_USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN, "suspended")
+_USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN, *USER_FLAGS)
 _NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
-_IS_SUSPENDED_BY_CELL: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
+_FLAG_BY_CELL: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 _HEX_PATTERN: Final = re.compile(r"[0-9a-fA-F]+")
 _CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x1f\x7f]")
@@ -43,14 +44,14 @@ class UserImport(CsvImport):
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._users: dict[UserAddress, SubscriberUpdate] = {}
-        self._is_suspended_by_user: dict[UserAddress, bool] = {}
+        self._flags: dict[tuple[UserAddress, str], bool] = {}
         sheet = CsvFileReader(data, _USER_CSV_COLUMNS, encoding)
         if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
         super().__init__(sheet, config)
 
     def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[SubscriberWriteResult]:
-        """Add the users or change their credentials, and suspend or resume them."""
+        """Add the users or change their credentials, and set their flags."""
         auth, released = self._config.auth, set[UserAddress]()
         users = list(self._users.values())
         outcomes: list[SubscriberWriteResult] = []
@@ -62,10 +63,10 @@ class UserImport(CsvImport):
             outcomes.extend(
                 subscribers.write_users(connection, users, auth.calculate_ha1, show_progress, auth.use_domain)
             )
-            for user, is_suspended in self._is_suspended_by_user.items():
-                if not subscribers.set_suspended(connection, user, is_suspended) and is_suspended:
-                    raise SipherdError("table subscriber has no column suspended: run `sipherd db upgrade`")
-                if is_suspended:
+            for (user, flag), is_set in self._flags.items():
+                if not subscribers.set_user_flag(connection, user, flag, is_set) and is_set:
+                    raise SipherdError(f"table subscriber has no column {flag}: run `sipherd db upgrade`")
+                if is_set and flag == "suspended":
                     released.update([user], aliases_of(connection, user))
             return []
 
@@ -78,17 +79,18 @@ class UserImport(CsvImport):
             self._progress.clear()
         results = zip(self._users, outcomes, strict=True)
         written = [key for key, outcome in results if outcome != SubscriberWriteResult.UNCHANGED]
-        changes.changed_users_and_aliases.update(written, self._is_suspended_by_user)
+        changes.changed_users_and_aliases.update(written, (user for user, _ in self._flags))
         changes.released_addresses |= released
         return Counter(outcomes)
 
     def _add_record(self, record: CsvRow) -> UserAddress:
         key = self._parse_address(record, "username", "domain")
         user = self._parse_credentials(record, *key)
-        if cell := without_null(record.cells.get("suspended", "")).lower():
-            if cell not in _IS_SUSPENDED_BY_CELL:
-                raise SipherdError("suspended must be 1, 0 or empty")
-            self._is_suspended_by_user[key] = _IS_SUSPENDED_BY_CELL[cell]
+        for flag in USER_FLAGS:
+            if cell := without_null(record.cells.get(flag, "")).lower():
+                if cell not in _FLAG_BY_CELL:
+                    raise SipherdError(f"{flag} must be 1, 0 or empty")
+                self._flags[key, flag] = _FLAG_BY_CELL[cell]
         if self._users.setdefault(key, user) != user:
             raise SipherdError(f"line {self._line_number_by_address[key]} has the same user with other credentials")
         return key
@@ -163,8 +165,7 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
     credentials = hashes or {"ha1": _NO_CREDENTIALS_CELL_VALUE}
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
-    if is_suspended_row(row):
-        credentials["suspended"] = "1"
+    credentials |= {flag: "1" for flag, is_set in read_user_flags(row).items() if is_set}
     return {"username": row["username"], "domain": normalize_domain_text(row["domain"]), **credentials}
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 from sqlalchemy import ColumnElement, RowMapping, Select, and_, delete, insert, or_, select, update
 
 from proxy.errors import SipherdError
+from proxy.features.auth.user_queries import USER_FLAGS
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
@@ -25,7 +26,7 @@ from workers.storage.aliases import (
     owned_by,
     read_rows_by_name,
 )
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, is_suspended_row
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, read_user_flags
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
 
@@ -110,18 +111,16 @@ class UserStore(ProvisioningRecordStore[User]):
             raise problem((*entries[error.position_in_batch].location_in_batch, error.field), str(error)) from None
         self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
         for entry in entries:
-            self._apply_suspension(entry)
+            self._apply_flags(entry)
         return outcomes.count(SubscriberWriteResult.ADDED)
 
-    def _apply_suspension(self, entry: ApiWriteOperation[User]) -> None:
+    def _apply_flags(self, entry: ApiWriteOperation[User]) -> None:
         user, body = _split_user_id(entry.id), entry.body
-        is_stored = "suspended" in body.model_fields_set and subscribers.set_suspended(
-            self.connection, user, body.suspended
-        )
+        for flag, is_set in body.model_dump(include=set(USER_FLAGS), exclude_unset=True).items():
+            if not subscribers.set_user_flag(self.connection, user, flag, is_set) and is_set:
+                reason = f"table subscriber has no column {flag}: run `sipherd db upgrade`, or add it as SMALLINT"
+                raise make_http_409_error((*entry.location_in_batch, flag), reason)
         if body.suspended:
-            if not is_stored:
-                reason = "table subscriber has no column suspended: run `sipherd db upgrade`, or add it as SMALLINT"
-                raise make_http_409_error((*entry.location_in_batch, "suspended"), reason)
             self.changed_records.released_addresses.update([user], aliases_of(self.connection, user))
         if body.end_calls:
             if not self.config.dialog.enabled:
@@ -175,7 +174,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 for column, algorithm in DIGEST_ALGORITHM_BY_COLUMN.items()
                 if row.get("password" if is_plaintext else column)
             ],
-            "suspended": is_suspended_row(row),
+            **read_user_flags(row),
         }
 
 

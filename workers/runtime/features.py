@@ -25,6 +25,7 @@ from proxy.features.stir_shaken.feature import drop_certificate
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.protected_mode import ProtectedMode
+from proxy.features.topology_hiding.dialog_references import DialogReferenceTranslator
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
@@ -72,6 +73,7 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     worker.policy_reply_handler = script.on_reply
     worker.features[BranchHook] = None if script.on_branch is None else BranchHook(script.on_branch)
     worker.features[TopologyHiding].policy_uses_topology_hiding = script.uses_topology_hiding
+    worker.features[DialogReferenceTranslator] = DialogReferenceTranslator() if script.uses_topology_hiding else None
     if (calls := worker.features.get(CallTracker)) is not None:
         calls.forks.stores_sdp = script.uses_transfers
     worker.features[PolicyServices].find_password = script.find_password

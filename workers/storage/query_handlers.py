@@ -18,7 +18,8 @@ from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
     ALLOWED_URIS_QUERY_KIND,
     SUBSCRIBER_QUERY_KIND,
-    SUSPENSION_FIELDS,
+    USER_FLAGS,
+    encode_user_flags,
 )
 from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS
 from proxy.storage import schema
@@ -305,9 +306,9 @@ def encode_result_messages(query_id: int, status: int, rows: list[FieldValues]) 
         )
 
 
-def is_suspended_row(row: Mapping[Any, Any]) -> bool:
-    """Return True if a `subscriber` row has the optional column `suspended`, and it is 1."""
-    return row.get("suspended") in (1, "1")
+def read_user_flags(row: Mapping[Any, Any]) -> dict[str, bool]:
+    """Return for each of the optional columns in `USER_FLAGS` whether a `subscriber` row has it with the value 1."""
+    return {name: row.get(name) in (1, "1") for name in USER_FLAGS}
 
 
 def subscriber_row_to_fields(column_names: Sequence[str], row: Sequence[Any]) -> FieldValues:
@@ -317,7 +318,7 @@ def subscriber_row_to_fields(column_names: Sequence[str], row: Sequence[Any]) ->
         value.encode("utf-8", "replace") if type(value) is str else encode_column_value(value)
         for value in map(columns.get, SUBSCRIBER_COLUMNS)
     ]
-    return [*fields, *SUSPENSION_FIELDS] if is_suspended_row(columns) else fields
+    return fields + encode_user_flags(read_user_flags(columns))
 
 
 def row_to_fields(row: Any) -> FieldValues:

@@ -198,12 +198,12 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[UserAddr
     return addresses
 
 
-def set_suspended(connection: Connection, user: UserAddress, is_suspended: bool) -> bool:
-    """Suspend or resume a user. Return False if the table has no column `suspended`."""
-    if "suspended" not in (find_user(connection, *user) or ()):
+def set_user_flag(connection: Connection, user: UserAddress, column: str, is_set: bool) -> bool:
+    """Set or clear a flag such as `suspended`. Return False if the table has no such column."""
+    if column not in (find_user(connection, *user) or ()):
         return False
     statement = update(schema.subscriber_table).where(_user_condition(*user))
-    connection.execute(statement, {"suspended": 1 if is_suspended else None})
+    connection.execute(statement, {column: 1 if is_set else None})
     return True
 
 

@@ -43,7 +43,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, SUBSCRIBER_QUERY_KIND
+from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, SUBSCRIBER_QUERY_KIND, encode_user_flags
 from proxy.features.lookups.http_lookup import (
     LOOKUP_UNREACHABLE,
     HttpLookup,
@@ -156,11 +156,12 @@ class FakeQueryResult(NamedTuple):
 
 
 class FakeUsers:
-    """Fake subscriber database: passwords by user name, and alias URIs mapped to user URIs."""
+    """Fake subscriber database: passwords by user name, alias URIs mapped to user URIs, and PBX accounts by name."""
 
     def __init__(self, passwords: dict[str, str]) -> None:
         self.passwords = passwords
         self.aliases: dict[str, str] = {}
+        self.pbx_accounts: set[str] = set()
 
     def ask(self, kind: bytes, fields: list[bytes | None], pending: AsyncOperation) -> None:
         """Run a subscriber or alias query and complete the future `pending` with its result at once.
@@ -178,7 +179,8 @@ class FakeUsers:
         """
         name, domain = ((field or b"").decode() for field in fields[:2])
         if kind == SUBSCRIBER_QUERY_KIND and name in self.passwords:
-            return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None]]
+            flags = encode_user_flags({"pbx": name in self.pbx_accounts})
+            return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None, None, *flags]]
         if kind == ALIAS_QUERY_KIND and (alias_target := self.aliases.get(f"sip:{name}@{domain}")):
             user, _, host = alias_target.removeprefix("sip:").partition("@")
             return [[name.encode(), domain.encode(), user.encode(), host.encode()]]

@@ -46,6 +46,7 @@ from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES
 from proxy.features.gateways.failover import relay_to as relay_to_gateways
+from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.sip.grammar import ensure_str
@@ -184,6 +185,24 @@ class Request(RequestEditor):
             request.relay(request.lookup())
         """
         return self._request.alias_lookup()
+
+    def lookup_number(self, uri: str | Uri | None = None) -> Awaitable[list[Target]]:
+        """Return the contacts of the user who has a number as name or alias. The Request-URI stays as it is.
+
+        A PBX account gets the number in place of its Contact's user part, and may present the caller's number while
+        this call lasts, in order to forward it. Call `screen_caller_id` first.
+
+        Args:
+            uri: The number in a local domain; by default the Request-URI.
+
+        Raises:
+            ValueError: The URI is invalid.
+
+        Example:
+            await request.relay(await request.lookup_number())
+        """
+        awaitable = lookup_number(self._request, self._request.uri if uri is None else parse_uri_from_policy(uri))
+        return MappedAwaitable(MissingAwaitDetector("lookup_number", awaitable), _public_targets)
 
     def routes(self, number: str = "", *, group: int | None = None) -> Routes:
         """Return the gateways that the `dr_rules` table lists for a number, for `relay_to`.
@@ -770,6 +789,10 @@ def _public_result(request: ProxyRequest, result: Any) -> RelayResult:
     because `to_public_relay_result` is a C function when compiled, and so cannot be a callback.
     """
     return to_public_relay_result(request, result)
+
+
+def _public_targets(targets: list[InternalTarget]) -> list[Target]:
+    return [to_public_target(target) for target in targets]
 
 
 def _unwrap_gateways(gateways: Any) -> Any:

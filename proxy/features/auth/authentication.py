@@ -9,6 +9,7 @@ the same hashes are computed.
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Any
 
 from proxy.core.hooks import Feature
@@ -18,11 +19,12 @@ from proxy.core.user import User
 from proxy.dialog.rejection_sources import REJECTED_AS_WRONG_USER, REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed, remove_number_from_anonymous_from
+from proxy.features.auth.caller_numbers import CallerNumbers, claims_further_number, move_to_dialled_domain
 from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnouncer
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
-from proxy.features.auth.subscriber import get_ha1, has_ha1, is_suspended
+from proxy.features.auth.subscriber import get_ha1, has_ha1, is_pbx, is_suspended
 from proxy.features.auth.suspension import admit_suspended_user
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
@@ -484,6 +486,12 @@ class Authentication(Feature):
         """Return True if a URI has the user's own name and domain (no alias lookup)."""
         return _user_part_equals(uri.user, user.name) and self._is_in_user_realm(request, user, uri)
 
+    async def is_pbx_account(self, user: User) -> bool:
+        """Return True if the `subscriber` table marks a user as a PBX with many numbers."""
+        query = self.build_subscriber_query(user.name, self.rules.realm or user.realm, user.domain)
+        result = None if self.uses_policy_passwords else await self.user_lookup.lookup(query)
+        return result is not None and is_pbx(result.encoded_rows)
+
     async def user_owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
         """Return True if the `dbaliases` or `uri` table allows `user` to use `uri`.
 
@@ -539,6 +547,8 @@ def challenge_for_credentials(
     report a wrong password. That applies only if `check_user` is True and no `realm` is given.
     """
     uri, domains = (_uri_to_check_for_ownership(request, as_registrar), request.worker.registrar.rules.domains)
+    if check_user and not as_registrar and not domains.is_local_host(uri.host):
+        uri = move_to_dialled_domain(request, uri)
     must_be_local = check_user and not realm and request.method == "REGISTER"
     if must_be_local and not domains.is_local_host(uri.host):
         request.reject(404)
@@ -561,6 +571,8 @@ async def authorize(
     """
     worker = request.worker
     uri = _uri_to_check_for_ownership(request, as_registrar)
+    if check_user and not as_registrar and not worker.registrar.rules.domains.is_local_host(uri.host):
+        uri = move_to_dialled_domain(request, uri)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_for_uri(request, uri)
     header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
@@ -594,10 +606,7 @@ async def authorize(
         return None
     if not is_resumed and not _accept_nonce_use(request, auth, credentials, issued_ms, as_registrar):
         return None
-    # an anonymous caller has no AoR whose ownership could be checked
-    local_only = as_registrar or not is_anonymous_uri(uri)
-    is_foreign = check_user and local_only and not auth.is_uri_of_user(request, user, uri)
-    if is_foreign and not await _require_alias_owner(request, auth, user, uri):
+    if check_user and not await _require_own_address(request, auth, user, uri, as_registrar):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
     if request.method != "REGISTER":
@@ -693,24 +702,44 @@ async def _authenticate_user(
     return None
 
 
-async def _require_alias_owner(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
-    """Return True if `uri` is an alias of `user`.
+async def _require_own_address(
+    request: ServerRequest, auth: Authentication, user: User, uri: Uri, as_registrar: bool
+) -> bool:
+    """Return True if `user` may send a request as `uri`, or is a PBX account, whose caller ID is corrected instead.
 
-    Otherwise reject the request with 403, or with 503 if the database lookup failed, and return
-    False.
+    Otherwise reject the request with 403, or with 503 if the database lookup failed, and return False.
     """
+    is_call = request.forwarding.is_invite and not request.in_dialog and not as_registrar
+    received = (claimed_caller_uri(request.message) if is_call else None) or uri  # before `move_to_dialled_domain`
+    # an anonymous caller has no AoR whose ownership could be checked
+    is_owner: bool | None = auth.is_uri_of_user(request, user, uri) or (not as_registrar and is_anonymous_uri(uri))
+    if is_owner and received.host == uri.host and not (is_call and claims_further_number(request.message)):
+        return True
     if not request.ensure_transaction():
         return False
-    owner = await auth.user_owns_alias(request, user, uri)
-    if owner is None:
+    if not is_owner:
+        if received.host != uri.host and await auth.user_owns_alias(request, user, received):
+            uri = received
+        is_owner = await auth.user_owns_alias(request, user, uri)
+        if is_owner and request.method != "REGISTER":
+            request.verified_caller_uri = b"sip:%b@%b" % (uri.user, uri.hostport) if uri.is_sip else b""
+    has_many_numbers = is_call and await auth.is_pbx_account(user)
+    if not is_owner and not has_many_numbers:
+        _reject_foreign_address(request, is_owner is None)
+        return False
+    if is_call:
+        numbers = CallerNumbers(request, user, has_many_numbers, partial(auth.user_owns_alias, request, user))
+        await numbers.verify(bool(is_owner) and received.host == uri.host)
+    return True
+
+
+def _reject_foreign_address(request: ServerRequest, has_lookup_failed: bool) -> None:
+    if has_lookup_failed:
         _reply_auth_unavailable(request)
-    elif not owner:
+    else:
         request.worker.counters.add(AUTH_USER_MISMATCHES, 1)
         request.rejected_by = REJECTED_AS_WRONG_USER
         request.send_response(403, b"Forbidden auth ID", b"", b"")
-    elif request.method != "REGISTER":
-        request.verified_caller_uri = b"sip:%b@%b" % (uri.user, uri.hostport) if uri.is_sip else b""
-    return owner is True
 
 
 def _reply_auth_unavailable(request: ServerRequest) -> None:

@@ -29,6 +29,7 @@ from proxy.sip.fast_address cimport is_port_transport_suffix
 from proxy.errors import BadMessage, LockTimeout, ShmError
 from proxy.limits import counters
 from proxy.features.auth import nonce, result_cache
+from proxy.features.auth.caller_numbers import claims_further_number
 from proxy.shm import nonce_table
 from proxy.sip import digest_algorithms, header_ids
 
@@ -38,6 +39,10 @@ cdef extern from "proxy/sip/hashes.h":
 
 cdef int AUTHORIZATION = header_ids.AUTHORIZATION
 cdef int PROXY_AUTHORIZATION = header_ids.PROXY_AUTHORIZATION
+cdef int DIVERSION = header_ids.DIVERSION
+cdef int P_ASSERTED_IDENTITY = header_ids.P_ASSERTED_IDENTITY
+cdef int P_PREFERRED_IDENTITY = header_ids.P_PREFERRED_IDENTITY
+cdef int REMOTE_PARTY_ID = header_ids.REMOTE_PARTY_ID
 cdef int AUTH_ACCEPTED = counters.AUTH_ACCEPTED
 cdef int NONCES_EVICTED = counters.NONCES_EVICTED
 cdef int ACCEPTED = nonce_table.NONCE_ACCEPTED
@@ -197,6 +202,13 @@ cdef bint read_cached_ha1(
     return True
 
 
+cdef inline bint has_caller_headers(Message message) except -1:
+    return (
+        message.has(P_ASSERTED_IDENTITY) or message.has(P_PREFERRED_IDENTITY)
+        or message.has(REMOTE_PARTY_ID) or message.has(DIVERSION)
+    )
+
+
 cpdef User authenticate_fast(ServerRequest request, Authentication auth, bint is_register):
     """Authenticate a typical request by the fast path, and return its user.
 
@@ -204,6 +216,8 @@ cpdef User authenticate_fast(ServerRequest request, Authentication auth, bint is
     without side effects, if the general path in `authorize` must decide.
     """
     cdef DigestFastPath fast_path = auth.digest_fast_path
+    if request.forwarding.is_invite and has_caller_headers(request.message) and claims_further_number(request.message):
+        return None
     if fast_path is None:
         fast_path = auth.digest_fast_path = DigestFastPath(auth)
     return fast_path.authenticate(request, auth, is_register)

@@ -16,6 +16,7 @@ from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 _HA1_SIZES = (16, 32, 32)
 _RECORD_BYTES = 1 + sum(_HA1_SIZES)
 SUSPENDED_MARK = b"s"
+_PBX_BIT = 0x80  # in the presence bitmap
 
 
 def encode_ha1_record(
@@ -61,6 +62,16 @@ def _decode_ha1(column: bytes | None, size: int) -> bytes | None:
 def is_suspended(record: bytes) -> bool:
     """Return True if a subscriber record is that of a suspended user."""
     return len(record) == _RECORD_BYTES + 1 and record.endswith(SUSPENDED_MARK)
+
+
+def mark_as_pbx(record: bytes) -> bytes:
+    """Return a subscriber record as that of a PBX account."""
+    return bytes((record[0] | _PBX_BIT,)) + record[1:]
+
+
+def is_pbx(record: bytes) -> bool:
+    """Return True if a subscriber record is that of a PBX account."""
+    return len(record) >= _RECORD_BYTES and record[0] & _PBX_BIT != 0
 
 
 def has_ha1(record: bytes, hash_index: int) -> bool:

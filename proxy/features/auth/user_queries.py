@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from proxy.features.auth import subscriber
@@ -19,8 +20,9 @@ _PASSWORD_COLUMN = 2
 _FIRST_HA1_COLUMN = 3
 _HA1B_COLUMN = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
 # The other two HA1 values for that name follow; only `find_password` supplies them.
-_SUSPENDED_COLUMN = 9  # absent unless the user is suspended
-SUSPENSION_FIELDS: Final = (None, None, b"1")  # what follows `ha1b` then
+_SUSPENDED_COLUMN = 9
+_PBX_COLUMN = 10
+USER_FLAGS: Final = ("suspended", "pbx")  # the names of those two columns, which are absent unless one is set
 
 
 class UserQuery:
@@ -87,7 +89,14 @@ class SubscriberQuery(UserQuery):
         columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username
         record = subscriber.encode_ha1_record(name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1)
-        return record + subscriber.SUSPENDED_MARK if any(row[_SUSPENDED_COLUMN:]) else record
+        if any(row[_PBX_COLUMN : _PBX_COLUMN + 1]):
+            record = subscriber.mark_as_pbx(record)
+        return record + subscriber.SUSPENDED_MARK if any(row[_SUSPENDED_COLUMN:_PBX_COLUMN]) else record
+
+
+def encode_user_flags(flags: Mapping[str, bool]) -> list[ColumnValue]:
+    """Return the fields that follow `ha1b` in a subscriber's row."""
+    return [None, None, *(b"1" if flags.get(name) else None for name in USER_FLAGS)] if any(flags.values()) else []
 
 
 def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes) -> bytes:

@@ -101,9 +101,9 @@ class OnDemandBindingLoader(Feature):
         return pending
 
 
-async def fetch_bindings_of_new_uri(request: ServerRequest) -> None:
-    """Make `lookup` work for a request whose Request-URI has changed, if its bindings may be only in the database."""
-    features, uri = request.worker.features, request.forwarding.request_uri
+async def fetch_bindings_of_new_uri(request: ServerRequest, uri: bytes = b"") -> None:
+    """Make `lookup` work for `uri`, by default a changed Request-URI, if its bindings may be only in the database."""
+    features, uri = request.worker.features, uri or request.forwarding.request_uri
     if (client := features.get(SqlOnlyLocationClient)) is not None:
         await client.fetch_bindings(request, uri)
     elif (loader := features.get(OnDemandBindingLoader)) is not None:

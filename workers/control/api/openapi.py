@@ -112,6 +112,7 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
             domain=_STRING_SCHEMA,
             algorithms=algorithms,
             suspended={"type": "boolean"},
+            pbx={"type": "boolean"},
         ),
         "BatchResult": _object_schema(created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA),
         "FieldError": _object_schema(field=_STRING_SCHEMA, detail=_STRING_SCHEMA),

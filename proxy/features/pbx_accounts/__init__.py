@@ -1,0 +1,1 @@
+"""Calls to the numbers of a PBX that registers as one user."""
