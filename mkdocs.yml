@@ -60,6 +60,7 @@ nav:
       - SIP trunking: trunking.md
       - Least-cost routing (LCR): lcr.md
       - PBX edge proxy: edge-proxy.md
+      - Asterisk: asterisk.md
       - STIR/SHAKEN: stir-shaken.md
   - Calls:
       - Dialog tracking: dialogs.md

@@ -16,8 +16,8 @@ import pytest
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
-from tests.e2e.baresip_runner import Baresip
 from tests.e2e.sipp_runner import Sipp
+from tests.support.baresip_runner import Baresip
 from tests.support.servers.forked_starts import forked_starts
 
 HERE = Path(__file__).resolve().parent

@@ -30,8 +30,8 @@ from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.failover import FailoverNode
-from tests.e2e.baresip_runner import Baresip
 from tests.e2e.browser_runner import Browser, is_browser_available
+from tests.support.baresip_runner import Baresip
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import (
     RtpEndpoint,

@@ -12,9 +12,9 @@ from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
-from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
+from tests.support.baresip_runner import start_external_call, write_tone
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import are_relays_idle
 from tests.support.servers.transfers import expect_history, read_cdrs

@@ -10,8 +10,8 @@ import pytest
 
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
-from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.worker_crash import WorkerCrash
+from tests.support.baresip_runner import Baresip, call_and_check_audio
 from tests.support.servers.load_runs import run
 
 pytestmark = pytest.mark.ours

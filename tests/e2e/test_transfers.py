@@ -15,9 +15,9 @@ from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
-from tests.e2e.baresip_runner import Baresip, start_external_call, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
+from tests.support.baresip_runner import Baresip, start_external_call, write_tone
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import (
     RtpEndpoint,

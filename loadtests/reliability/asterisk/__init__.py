@@ -1,0 +1,1 @@
+"""The set-ups of docs/asterisk.md with a real Asterisk."""

@@ -1,0 +1,298 @@
+"""What users do in each set-up. A scenario raises AssertionError if it fails."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+from urllib.parse import quote
+
+from loadtests.nodes.servers import DOMAIN, wait_for
+from loadtests.phones.phone import WAIT_TIMEOUT_S
+from loadtests.phones.wire import Dialog
+from loadtests.reliability.asterisk.configuration import ACCOUNT, DID, EXTENSIONS, FORWARDED_DID, LANDLINE
+from loadtests.reliability.asterisk.deployment import NAT_IP, Deployment
+from loadtests.reliability.asterisk.desk_phone import DeskPhone
+from loadtests.reliability.asterisk.steps import (
+    accept,
+    call_desk_phone,
+    check_audio,
+    check_echo,
+    connect,
+    dial,
+    hang_up,
+)
+from tests.support.baresip_runner import tone_share
+
+Scenario = Callable[[Deployment], None]
+
+# -- calls between extensions ------------------------------------------------------------------------------------------
+
+
+def plain_call(site: Deployment) -> None:
+    """The callee answers and hangs up."""
+    caller, callee = site.phones[:2]
+    connect(caller, callee)
+    hang_up(callee, caller)
+
+
+def hold(site: Deployment) -> None:
+    """The callee holds and resumes, and the caller hangs up. baresip would stop recording after its own hold."""
+    caller = site.phones[0]
+    with site.desk_phone() as desk:
+        call = call_desk_phone(caller, desk)
+        for direction in ("sendonly", "sendrecv"):
+            assert (response := desk.request(call, "INVITE", direction=direction)).status == 200, response
+        check_echo(caller, desk)
+        caller.command("hangup")
+        desk.expect("BYE")
+
+
+def blind_transfer(site: Deployment) -> None:
+    """The callee transfers the caller."""
+    with site.desk_phone() as desk:
+        first = call_desk_phone(site.phones[0], desk)
+        assert desk.request(first, "REFER", f"Refer-To: <sip:{site.phones[1].user}@{DOMAIN}>\r\n").status == 202
+        accept(site.phones[1])
+        _complete_transfer(site, desk, first)
+
+
+def attended_transfer(site: Deployment) -> None:
+    """The callee holds the caller, consults the target, and connects the two."""
+    with site.desk_phone() as desk, ThreadPoolExecutor() as pool:
+        first, second = call_desk_phone(site.phones[0], desk), desk.new_dialog(site.phones[1].user)
+        assert desk.request(first, "INVITE", direction="sendonly").status == 200
+        answering = pool.submit(accept, site.phones[1])
+        assert desk.request(second, "INVITE").status == 200
+        answering.result()
+        refer_to = f"Refer-To: <{second.target}?Replaces={quote(_replaces(second))}>\r\n"
+        assert (response := desk.request(first, "REFER", refer_to)).status == 202, response
+        _complete_transfer(site, desk, first)
+
+
+def _complete_transfer(site: Deployment, transferor: DeskPhone, first: Dialog) -> None:
+    transferor.expect("NOTIFY", "SIP/2.0 200")
+    transferor.request(first, "BYE")
+    check_audio(*site.phones)
+    hang_up(*site.phones)
+
+
+def pickup(site: Deployment) -> None:
+    """A colleague takes a ringing call by an INVITE with Replaces."""
+    caller = site.phones[0]
+    with site.desk_phone() as ringing, site.desk_phone(EXTENSIONS[3]) as colleague:
+        assert ringing.register().status == colleague.register().status == 200
+        dial(caller, ringing.user)
+        invite, call = ringing.expect("INVITE"), colleague.new_dialog(ringing.user)
+        caller.wait_event("CALL_RINGING")
+        replaces = f"Replaces: {_replaces(Dialog.for_callee(invite, ringing.user))}\r\n"
+        assert (response := colleague.request(call, "INVITE", replaces)).status == 200, response
+        ringing.expect("CANCEL")
+        ringing.respond(invite, "487 Request Terminated")
+        check_echo(caller, colleague)
+        assert colleague.request(call, "BYE").status == 200
+        caller.wait_event("CALL_CLOSED")
+
+
+def _replaces(dialog: Dialog) -> str:
+    to_tag, from_tag = (each.rpartition("tag=")[2] for each in (dialog.to_header, dialog.from_header))
+    return f"{dialog.call_id};to-tag={to_tag};from-tag={from_tag}"
+
+
+# -- the edge proxy ----------------------------------------------------------------------------------------------------
+
+
+def wake_app(site: Deployment) -> None:
+    """A suspended app is woken, and gets its BYE although it has reconnected once more."""
+    caller = site.phones[0]
+    with site.desk_phone() as app:
+        app.push_parameters = ";pn-provider=fcm;pn-param=project;pn-prid=device-token"
+        assert "sip.pns" in app.register().get("feature-caps")
+        app.disconnect()
+        dial(caller, app.user)
+        assert site.push_service.received_pushes.get(timeout=WAIT_TIMEOUT_S)["prid"] == "device-token"
+        _reconnect(app)
+        app.answer(app.expect("INVITE"))
+        check_echo(caller, app)
+        if site.set_up.transport != "udp":
+            _reconnect(app)
+        caller.command("hangup")
+        app.expect("BYE")
+    assert "device-token" not in site.asterisks[0].log
+
+
+def _reconnect(phone: DeskPhone) -> None:
+    phone.disconnect()
+    phone.connect()
+    assert phone.register().status == 200
+
+
+def busy_lamp(site: Deployment) -> None:
+    """A BLF key shows a call after its subscription has been refreshed."""
+    with site.desk_phone() as desk:
+        unsubscribe = _subscribe_and_refresh(desk, site.phones[1].user, "dialog", "dialog-info+xml")
+        connect(site.phones[0], site.phones[1])
+        desk.expect("NOTIFY", "confirmed")
+        hang_up(*site.phones)
+        desk.expect("NOTIFY", "terminated")
+        unsubscribe()
+
+
+def _subscribe_and_refresh(desk: DeskPhone, number: str, event: str, body_type: str) -> Callable[[], object]:
+    """Subscribe and refresh at once; return a function that ends the subscription."""
+    dialog, headers = desk.new_dialog(number), f"Event: {event}\r\nAccept: application/{body_type}\r\n"
+    for _ in range(2):
+        assert (response := desk.request(dialog, "SUBSCRIBE", headers + "Expires: 600\r\n")).status == 200, response
+        desk.expect("NOTIFY")
+    return lambda: desk.request(dialog, "SUBSCRIBE", headers + "Expires: 0\r\n")
+
+
+def offline_extension(site: Deployment) -> None:
+    """A call to an extension without a phone does not fail over."""
+    with site.desk_phone() as desk:
+        assert (response := desk.request(desk.new_dialog(EXTENSIONS[3]), "INVITE")).status == 480, response
+
+
+def wrong_password(site: Deployment) -> None:
+    """Neither health checks nor phones count as failed logins, until one has a wrong password."""
+    standby, node = site.asterisks[1], site.pair.active_node
+    wait_for(lambda: "From: <sip:probe@" in standby.log)
+    assert not re.search("No matching endpoint|Failed to authenticate|InvalidAccountID", standby.log)
+    assert "login refused" not in node.log
+    with site.desk_phone() as desk:
+        desk.password = "outdated"
+        assert desk.register().status == 401
+    wait_for(lambda: f"login refused source={NAT_IP} user={desk.user}" in node.log)
+
+
+def drain(site: Deployment) -> None:
+    """Users reach each other while they move away from a disabled PBX."""
+    node, caller = site.pair.active_node, site.phones[0]
+    node.ctl("ds_set_state", state="i", group="pbx", address="pbx1")
+    connect(caller, site.phones[1])
+    hang_up(*site.phones)
+    with site.desk_phone() as moved:
+        call = call_desk_phone(caller, moved)
+        assert site.asterisks[1].count_channels() == 2
+        assert moved.request(call, "BYE").status == 200
+    node.ctl("ds_set_state", state="a", group="pbx", address="pbx1")
+
+
+# -- a customer's PBX --------------------------------------------------------------------------------------------------
+
+
+def call_did(site: Deployment) -> None:
+    """A DID rings its extension, which calls back under that DID."""
+    extension, landline, _ = site.phones
+    connect(landline, extension, DID)
+    hang_up(extension, landline)
+    plain_call(site)
+    _check_caller_id(site, DID)
+
+
+def forward_call(site: Deployment) -> None:
+    """A forwarded call keeps its caller and names the diverting number."""
+    _, landline, mobile = site.phones
+    connect(landline, mobile, FORWARDED_DID)
+    hang_up(landline, mobile)
+    _check_caller_id(site, LANDLINE, FORWARDED_DID)
+
+
+def claim_foreign_number(site: Deployment) -> None:
+    """A former caller's number is replaced with the account's own."""
+    extension, _, mobile = site.phones
+    connect(extension, mobile, "666")
+    hang_up(extension, mobile)
+    _check_caller_id(site, ACCOUNT)
+
+
+def _check_caller_id(site: Deployment, caller: str, diverter: str = "") -> None:
+    seen = re.findall(r"call from (\S*) diverted by (\S*)\.", site.asterisks[0].log)[-1]
+    assert seen == (caller, diverter), f"the carrier saw {seen}"
+
+
+# -- voicemail ---------------------------------------------------------------------------------------------------------
+
+
+def leave_message(site: Deployment) -> None:
+    """A rejected call is recorded in the callee's mailbox, whose refreshed subscription reports it."""
+    caller = site.phones[0]
+    with site.desk_phone() as desk:
+        mailbox = site.asterisks[0].directory / "voicemail/default" / desk.user
+        count = len(list(mailbox.glob("INBOX/*.wav")))
+        assert desk.register().status == 200
+        unsubscribe = _subscribe_and_refresh(desk, desk.user, "message-summary", "simple-message-summary")
+        dial(caller, desk.user)
+        desk.respond(desk.expect("INVITE"), "486 Busy Here")
+        caller.wait_event("CALL_ESTABLISHED")
+        wait_for(lambda: any(path.stat().st_size > 20_000 for path in mailbox.glob("tmp/*.wav")))
+        caller.command("hangup")
+        desk.expect("NOTIFY", f"Voice-Message: {count + 1}/")
+        unsubscribe()
+    assert tone_share(max(mailbox.glob("INBOX/*.wav")), caller.tone)[1] > 0.8, "the message lacks the caller's tone"
+
+
+def call_mailbox(site: Deployment) -> None:
+    """A user hears the mailbox's prompt, and Asterisk hangs up."""
+    phone = site.phones[1]
+    earlier = set(phone.directory.glob("*-dec.wav"))
+    dial(phone, "*97")
+    phone.wait_event("CALL_ESTABLISHED")
+    wait_for(lambda: any(tone_share(path, 0)[0] > 0.2 for path in set(phone.directory.glob("*-dec.wav")) - earlier))
+    site.asterisks[0].run("channel request hangup all")
+    phone.wait_event("CALL_CLOSED")
+
+
+# -- failover of sipherd -----------------------------------------------------------------------------------------------
+
+
+def fail_over(site: Deployment) -> None:
+    """A call survives the power loss of the active node, and the phones need not register again for the next."""
+    caller, callee = site.phones[:2]
+    connect(caller, callee)
+    _cut_power(site)
+    check_audio(caller, callee)
+    hang_up(callee, caller)
+    CALL_SCENARIOS[site.set_up.role][0](site)
+
+
+def fail_over_and_reconnect(site: Deployment) -> None:
+    """Phones whose connections were lost with the active node register again, and end their call."""
+    with site.desk_phone() as caller, site.desk_phone(EXTENSIONS[3]) as callee, ThreadPoolExecutor() as pool:
+        assert caller.register().status == callee.register().status == 200
+        call = caller.new_dialog(callee.user)
+        answering = pool.submit(lambda: callee.answer(callee.expect("INVITE")))
+        assert caller.request(call, "INVITE").status == 200
+        answering.result()
+        site.pair.wait_until_healthy_with_one_active_node()
+        _cut_power(site)
+        for phone in (caller, callee):
+            _reconnect(phone)
+        assert (response := caller.request(call, "BYE")).status == 200, response
+        callee.expect("BYE")
+
+
+def _cut_power(site: Deployment) -> None:
+    site.pair.inject_power_loss(0)
+    site.pair.wait_until_healthy_with_one_active_node()
+
+
+# These run with each kind of anchoring and topology hiding.
+CALL_SCENARIOS: Final[dict[str, tuple[Scenario, ...]]] = {
+    "edge": (plain_call, hold, blind_transfer, attended_transfer, pickup, wake_app, offline_extension),
+    "pool": (plain_call, hold, blind_transfer, attended_transfer, pickup),
+    "customer": (call_did, forward_call, claim_foreign_number),
+    "voicemail": (leave_message, call_mailbox),
+}
+
+
+def list_final_scenarios(site: Deployment) -> list[Scenario]:
+    """Return the scenarios that run once, after the calls."""
+    role, _, transport = site.set_up
+    scenarios: list[Scenario] = [busy_lamp, drain, wrong_password] if role == "edge" else []
+    if transport == "udp":
+        scenarios.append(fail_over)
+    elif role in ("edge", "pool"):
+        scenarios.append(fail_over_and_reconnect)
+    return scenarios
