@@ -160,7 +160,7 @@ class DialogRecord:
     trunks: bytes = declare_optional_field(b"trunks")  # how to reach the gateways (trunk.py)
     bye_retries: bytes = declare_optional_field(b"retries")  # see `ByeRetries`
     last_seen: bytes = declare_optional_field(b"seen")  # see last_seen.py
-    address_changes: bytes = declare_optional_field(b"moved")  # see reachability.py
+    address_changes: bytes = declare_optional_field(b"readdressed")  # see reachability.py
     # the Unix times since which pings to the callee and to the caller have been undeliverable
     unreachable_since: bytes = declare_optional_field(b"unreachable")
     # set with `outgoing_called_number` if the received Request-URI was an emergency number

@@ -11,7 +11,7 @@ from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.view import Party
 
 UNREACHABLE_FIELD: Final = b"unreachable"
-_MOVED_FIELD: Final = b"moved"
+_MOVED_FIELD: Final = b"readdressed"
 
 
 def read_address_time_ms(party: Party) -> int:
