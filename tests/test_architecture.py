@@ -59,6 +59,7 @@ FEATURES = (
     "redirect",
     "pickup",
     "b2bua",
+    "media_moves",
 )
 LARGEST_IMPORT_CYCLE = 8  # modules, counting imports that are only for type annotations
 

@@ -163,8 +163,13 @@ class DialogRecord:
     address_changes: bytes = declare_optional_field(b"readdressed")  # see reachability.py
     # the Unix times since which pings to the callee and to the caller have been undeliverable
     unreachable_since: bytes = declare_optional_field(b"unreachable")
-    # set with `outgoing_called_number` if the received Request-URI was an emergency number
+    # set with `outgoing_called_number` if the received Request-URI was an emergency number, and
+    # for an anchored call with any mark of an emergency
     emergency_mark: bytes = declare_optional_field(b"sos")
+    media_move: bytes = declare_optional_field(b"move")  # see `MediaMove`
+    media_before_move: bytes = declare_optional_field(b"before_move")  # the session to return to if that fails
+    media_node: bytes = declare_optional_field(b"media_node")  # the node that last moved the media
+    media_summary: bytes = declare_optional_field(b"moved")  # the moves, as the history shows them
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     # optional fields of later versions

@@ -72,7 +72,7 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
         read_optional_field_value(encoded_dialog, b"number"),
         EMPTY_BYTES if is_anonymous else account,
         read_optional_field_value(encoded_dialog, b"transferred_by"),
-        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD),
+        read_optional_field_value(encoded_dialog, b"moved" if is_answered else FAILURE_DETAILS_FIELD),
     )
     connected_ms = read_time_without_clock_jumps_ms(
         encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
@@ -102,6 +102,8 @@ def read_failure_cause(encoded_dialog: bytes) -> bytes:
     if flags & FLAG_ACK_MISSING:
         return causes.NO_ACK
     cause = _CAUSE_BY_END_REASON.get(get_u16(p, END_REASON_OFFSET), EMPTY_BYTES)
+    if cause and b'"lost":true' in read_optional_field_value(encoded_dialog, b"heard"):
+        return causes.MEDIA_LOST
     # the audio of a bridged call may have been counted for the other call
     if cause or flags & FLAG_HAS_BRIDGE_STATE or get_u64(p, ENDED_MS_OFFSET) < answered_ms + _AUDIO_OVERDUE_MS:
         return cause

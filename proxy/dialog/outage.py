@@ -6,6 +6,7 @@ late.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from proxy.dialog.decoded import decode_numbers
@@ -17,6 +18,7 @@ _RUNNING_AT_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 1_536
 _START_OFFSET: Final = _RUNNING_AT_OFFSET + 8
 _END_OFFSET: Final = _RUNNING_AT_OFFSET + 16
 _LOST_SETUPS_OFFSET: Final = _RUNNING_AT_OFFSET + 24
+_PEERS_HEARD_OFFSET: Final = _RUNNING_AT_OFFSET + 32
 _MIN_OUTAGE_MS: Final = 10_000  # the parties retransmit through a shorter one
 _TRANSACTION_TIMEOUT_MS: Final = 32_000
 _VERIFICATION_MS: Final = 60_000  # to synchronise, to probe a call, and for the probe to time out
@@ -41,6 +43,19 @@ class Outage:
         """Record that this node is running. Call this every second."""
         if self._table.count:  # an idle server does not dirty the page
             self._arena.put_u64(_RUNNING_AT_OFFSET, now_ms)
+
+    def note_peers_heard(self, heard_ms: Iterable[int], now_ms: int) -> None:
+        """Record the oldest of the peers' last heartbeats, without those of peers that failed long ago."""
+        if self._table.count:
+            recent = (each for each in heard_ms if each > now_ms - _VERIFICATION_MS)
+            self._arena.put_u64(_PEERS_HEARD_OFFSET, min(recent, default=0))
+
+    def unattended_since_ms(self, now_ms: int) -> int:
+        """Return when the node whose calls this node has just taken over was last known to run; 0 if unknown."""
+        if self.is_recent(now_ms):
+            return self._arena.u64(_START_OFFSET)
+        heard_ms = self._arena.u64(_PEERS_HEARD_OFFSET)
+        return heard_ms if heard_ms > now_ms - _VERIFICATION_MS else 0
 
     def on_server_start(self, now_ms: int) -> None:
         """Record the time since this node last ran as an outage."""

@@ -284,3 +284,9 @@ SHUTDOWN: Final = _declare(
     "Give the sender another address to try, for example with DNS SRV records.",
 )
 NO_SUCH_CALL: Final = _declare(b"no_such_call", "the call to pick up, retrieve or replace has ended")
+
+MEDIA_LOST: Final = _declare(
+    b"media_lost",
+    "the media relay lost the call, and it could not be moved",
+    "Search the log for `cannot move media`, which names the party that did not accept the re-INVITE.",
+)

@@ -593,6 +593,18 @@ DROPPED_DURING_SHUTDOWN: Final = declare_counter("sipherd:dropped_stopping")
 """New requests that arrived at the end of a shutdown, and were left to their retransmission."""
 REJECTIONS_AT_SHUTDOWN: Final = declare_counter("sipherd:refusals_shutdown")
 """Out-of-dialog requests rejected because the node or a listener was shutting down."""
+MEDIA_MOVES_STARTED: Final = declare_counter("sipherd:media_moves_started")
+"""Calls that had to move to another media relay, after a failure or by command."""
+MEDIA_MOVES_COMPLETED: Final = declare_counter("sipherd:media_moves")
+"""Calls that have moved to another media relay."""
+MEDIA_MOVE_FAILURES: Final = declare_counter("sipherd:media_move_failures")
+"""Attempts to move a call's media that a party or the new relay did not accept."""
+MS_WITHOUT_MEDIA_RELAY: Final = declare_counter("sipherd:media_outage_ms")
+"""Milliseconds that answered calls spent without a working media relay, summed over the calls."""
+CALLS_ENDED_WITHOUT_MEDIA: Final = declare_counter("sipherd:media_lost_calls")
+"""Calls that the server ended because their media session was lost and could not be moved."""
+MEDIA_CHECKS_POSTPONED: Final = declare_counter("sipherd:media_checks_postponed")
+"""Checks of a call's media relay that were postponed because a worker had 20,000 moves pending."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -104,7 +104,7 @@ class HistoryEvent(NamedTuple):
     node: int = 0
     account: bytes = b""  # the caller's account, if it differs from `user`
     transferred_by: bytes = b""  # the transferor, if a transfer created the call
-    details: bytes = b""  # the Reason and Warning headers of a failure response
+    details: bytes = b""  # the Reason and Warning headers of a failure response, or the moves of a call's media
     cause: bytes = b""  # see proxy/limits/causes.py
 
     def encode(self) -> bytes:

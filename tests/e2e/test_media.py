@@ -170,6 +170,10 @@ def test_phones_behind_different_nats_have_two_way_audio(home_networks, phones, 
         assert wait_until(lambda: not any(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20), relay.log_tail
         holder.command("resume")
         assert wait_until(lambda: all(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20), relay.log_tail
+    (lost,) = relay.active_call_ids()
+    relay.ng_command("delete", **{"call-id": lost})
+    assert wait_until(lambda: {*relay.active_call_ids()} - {lost}, 20, 0.1), "the call is not moved"
+    assert wait_until(lambda: all(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20), relay.log_tail
     assert len(relay.active_call_ids()) == 1
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")

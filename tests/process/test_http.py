@@ -285,6 +285,7 @@ PARAMETERS = {
     "reg_enable": "sip:us@127.0.0.5 sip:us@127.0.0.1 sip:127.0.0.5:9",
     "reg_force_register": "sip:us@127.0.0.5 sip:us@127.0.0.1 sip:127.0.0.5:9",
     "rtpengine_enable": "udp:127.0.0.1:9 0",
+    "rtpengine_move": "udp:127.0.0.1:9",
     "rl_dump_pipe": "trunk",
     "rl_reset_pipe": "trunk",
     "rl_set_pid": "0.1 0.1 0.1",

@@ -71,6 +71,8 @@ class DialogSyncStatusPublisher:
             DialogReplicationTimestamps(tables.dialogs).on_dialogs_synced_with_peers(
                 wall_time, replicated_ms, self._peers_hash
             )
+        peers = [peer for watch in self._sync_trackers for peer in watch.cluster.membership.peers.values()]
+        Outage(tables.dialogs).note_peers_heard((wall_time - now + peer.last_seen_at for peer in peers), wall_time)
         clock = SteadyClock(tables.dialogs)
         clock.advance_to_match_peer_node(
             self._sync_trackers[0].clock_offset_to_cluster_ms(self._process_context.config.dialog.sharing_tag, now)

@@ -156,6 +156,8 @@ def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEv
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
     duration = format_duration(event.duration_s) + _describe_gateway(event, formatter)
+    if event.details:
+        duration += f" ({formatter.format_text(event.details)})"
     if event.cause:
         return f"{action}, answered and ended after {duration}: {_describe_cause(event, formatter)}"
     return f"{action}, talked for {duration}"

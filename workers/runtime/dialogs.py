@@ -7,6 +7,7 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
@@ -14,11 +15,12 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.blf.notify import NotifySender
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
+from proxy.features.media_moves.scheduler import encode_check_request
 from proxy.features.pickup.call_pickup import add_pickup_branch
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.runtime.logs import Log
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
@@ -129,3 +131,9 @@ def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerC
             notify_sender.set_watchers_at_subscription_limit
         )
     return DialogStateLogger(process_context.log)
+
+
+def request_media_check(process_context: ChildProcessContext, call: Dialog) -> None:
+    """Tell the responsible worker that a call has to move to another media relay."""
+    call_id, message = encode_check_request(call, call.store.wall_ms)
+    send_to_worker_owning_call(process_context, call_id, InternalMessage.CHECK_MEDIA, message)

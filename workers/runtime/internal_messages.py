@@ -71,6 +71,7 @@ class InternalMessage(enum.IntEnum):
     # like DIALOG_TIMER_EXPIRED, but sent by another worker for bridged legs
     BRIDGED_LEG_WORK_DUE = BRIDGED_LEG_ACTION_DUE_IPC_TYPE
     CALLS_ADOPTED = 50  # the storage process has loaded another node's calls
+    CHECK_MEDIA = 57  # ask the media relay of a call, and move the call if necessary
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 

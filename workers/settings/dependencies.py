@@ -110,7 +110,10 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
         _sibling("register_seconds"): "aor registrar contact contact_params third_party_registrant",
     },
     SCRIPT_TABLE: {NOTHING: "seconds capacity"},
-    "media": {NOTHING: "rtpengine table", _sibling("rtpengine", "table"): "when_unavailable music"},
+    "media": {
+        NOTHING: "rtpengine table",
+        _sibling("rtpengine", "table"): "when_unavailable music move_calls move_timeout move_rate handover",
+    },
     "cluster": {
         NOTHING: """bind id peers contents seed tags homes key_file peer_keys insecure provisioned from_database beat_ms
             silence_ms seed_fallback_interval repair_seconds max_clock_lead_seconds anycast enable_rerouting further""",

@@ -2,10 +2,10 @@
 
 from typing import Annotated, Final, Literal
 
-from pydantic import BeforeValidator, Field, StrictStr
+from pydantic import BeforeValidator, Field, StrictBool, StrictInt, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.value_types import SettingsSection, parse_endpoint
+from workers.settings.value_types import SettingsSection, WholeSeconds, parse_endpoint
 
 DEFAULT_RTPENGINE_NG_PORT: Final = 2223
 OPENSIPS_DEFAULT_RTPENGINE_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
@@ -56,6 +56,20 @@ class MediaSettings(SettingsSection):
     `bypass` forwards it with its SDP unchanged, so that the media flows directly.
     """
 
+    move_calls: Annotated[StrictBool, RELOADABLE] = True
+    """Move established calls to another rtpengine, with re-INVITEs, when theirs fails or loses their session.
+    If false, such calls are only marked in their CDRs.
+    """
+    move_timeout: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 60
+    """End a call whose session is known to be lost if it cannot be moved within this time. Emergency calls are
+    never ended.
+    """
+    move_rate: Annotated[StrictInt, Field(ge=1, le=100_000), RELOADABLE] = 400
+    """The most calls per second of one gateway that are moved. Each costs the gateway one re-INVITE."""
+    handover: Annotated[StrictBool, RELOADABLE] = False
+    """Let rtpengine follow a party whose RTP comes from a new address (`media-handover`), as after NAT rebinding.
+    Anyone who sends RTP to a call's port can then take its audio over.
+    """
     music: Annotated[StrictStr, Field(examples=["/var/lib/rtpengine/waiting.wav"]), RELOADABLE] = ""
     """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg reads."""
 

@@ -19,6 +19,7 @@ from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_setti
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 from workers.timekeeper.history import EventHistoryWriter
+from workers.timekeeper.media_watch import MediaWatch
 from workers.timekeeper.outage_check import OutageCheck
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
@@ -56,6 +57,7 @@ class DialogMaintenance:
         self._answered_call_reporter: AnsweredCallReporter | None = None
         if self._dialog_tracker is not None:
             self._outage_check = OutageCheck(process_context, self._dialog_tracker)
+            self._media_watch = MediaWatch(process_context, self._dialog_tracker)
             self._sweep_schedule = ExpirySweepSchedule(process_context, self._dialog_tracker.store.table)
         if self._dialog_tracker is not None and history is not None:
             self._answered_call_reporter = AnsweredCallReporter(
@@ -89,6 +91,14 @@ class DialogMaintenance:
         """Report newly answered calls; called several times a second."""
         if self._answered_call_reporter is not None:
             self._answered_call_reporter.tick(now, wall_ms)
+
+    def watch_media(self, now: float, wall_ms: int) -> bool:
+        """Have anchored calls checked. Return True if this is needed again within `MEDIA_WATCH_INTERVAL_MS`."""
+        if self._dialog_tracker is None or not self._media_watch.is_active:
+            return False
+        if not self._outage_check.is_table_outdated(now):
+            self._media_watch.tick(now, wall_ms)
+        return True
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Scan the dialog table for expired timers if a scan is due, purge the markers of deleted

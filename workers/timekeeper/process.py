@@ -39,6 +39,7 @@ from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
 from workers.timekeeper.load import SOCKET_QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
+from workers.timekeeper.media_watch import MEDIA_WATCH_INTERVAL_MS
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
@@ -74,6 +75,7 @@ def run(process_context: ChildProcessContext) -> int:
         load_sampler.tick(now)
         cpu_sampler.tick(now)
         gateways.tick(now, wall_ms)
+        watches_media = dialogs.watch_media(now, wall_ms)
         dialogs.report_answered_calls_to_webhook(now, wall_ms)
         if now >= next_tick_at:
             next_tick_at = now + TICK_INTERVAL_S
@@ -89,8 +91,10 @@ def run(process_context: ChildProcessContext) -> int:
             or has_gateways
             or dialogs.is_answered_call_webhook_enabled
         ):
-            return int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
-        return max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
+            wait_ms = int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
+        else:
+            wait_ms = max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
+        return min(wait_ms, MEDIA_WATCH_INTERVAL_MS) if watches_media else wait_ms
 
     return run_periodic_loop(process_context, tick)
 

@@ -6,16 +6,21 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
+from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.dialogs import request_media_check
+from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import (
     MediaRelaySets,
     is_relay_enabled,
@@ -100,6 +105,9 @@ class MediaRelayListUpdater:
         self._relay_client = MediaRelayClient(worker, self._relay_status_table, sockets.send, name)
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
         install_media_anchoring(worker, self._media_anchoring_feature)
+        self._media_anchoring_feature.allows_handover = process_context.config.media.handover
+        if BridgeManager in worker.features:
+            _enable_moves(process_context, worker, self._media_anchoring_feature)
 
     def configure_media_relays(self, relay_sets: MediaRelaySets, hold_music_path: str) -> None:
         """Set the media relay sets to use for new calls, and the path of the music on hold file."""
@@ -132,3 +140,12 @@ class MediaRelayListUpdater:
                     row, IS_DISABLED_FIELD, not is_relay_enabled_in_any_set(sets, entry, state_store)
                 )
         self._relay_client.tick()
+
+
+def _enable_moves(process_context: ChildProcessContext, worker: WorkerContext, media: MediaAnchor) -> None:
+    config = process_context.config
+    workers = process_context.tables.worker_table
+    settings = MoveSettings(config.media.move_calls, config.media.move_timeout, config.media.move_rate)
+    scheduler = MoveScheduler(worker.features[BridgeManager], media, settings, lambda: len(workers.serving_slots()))
+    worker.internal_message_handlers[int(InternalMessage.CHECK_MEDIA)] = scheduler.on_check_request
+    media.on_move_requested = partial(request_media_check, process_context)

@@ -82,6 +82,55 @@ def ice_restart(office: Office, caller: Client, callee: Client) -> Parties:
     return caller, callee
 
 
+def _kill_and_start_relay(office: Office) -> None:
+    assert office.relay.process is not None
+    office.relay.process.kill()
+    office.relay.process.wait()
+    office.relay.__enter__()
+
+
+def _restart_relay(office: Office) -> None:
+    _kill_and_start_relay(office)
+    assert wait_until(office.relay.active_call_ids, TIMEOUT_S, 0.1), "the call is not moved"
+    sleep(1)  # for the re-INVITEs, and so that no buffered audio is judged
+
+
+def with_relay_restart(feature: Callable[..., Parties]) -> Callable[..., Parties]:
+    """Return a feature that ends with a restart of rtpengine, and a hold on the new session."""
+
+    def run(office: Office, *clients: Client) -> Parties:
+        parties = feature(office, *clients)
+        expect_audio(*parties)
+        _restart_relay(office)
+        expect_audio(*parties)
+        _hold_and_resume(*parties)
+        _expect_ice_responses(*parties)
+        for party in parties if "video" in feature.__name__ else ():
+            _expect_video(party)
+        return parties
+
+    run.__name__ = f"{feature.__name__}_with_relay_restart"
+    return run
+
+
+def parking_with_relay_restart(office: Office, caller: Client, retriever: Client) -> Parties:
+    slot = office.next_parking_slot()
+    caller.dial(slot)
+    caller.expect_tone(MUSIC_HZ)
+    _restart_relay(office)
+    caller.expect_tone(MUSIC_HZ)
+    retriever.dial(slot)
+    return caller, retriever
+
+
+def ringing_with_relay_restart(office: Office, caller: Client, callee: Client) -> Parties:
+    caller.dial(callee.uri)
+    callee.expect("ringing")
+    _kill_and_start_relay(office)
+    _answer(callee)
+    return caller, callee
+
+
 def reinvite_without_sdp(_: Office, desk: Client, browser: Client) -> Parties:
     _connect(desk, browser)
     desk.request_offer()
@@ -247,11 +296,17 @@ CELLS: dict[Callable[..., Parties], list[str]] = {
     **{with_video(feature): _VIDEO_TRIPLES for feature in (blind_transfer, attended_transfer, parking)},
     parking: _TRIPLES,
     pickup: _TRIPLES,
+    with_relay_restart(hold): ["jssip sipjs", "sipjs pjsip", "pjsip_srtp jssip", "pjsip_srtp pjsip_srtp"],
+    with_relay_restart(with_video(attended_transfer)): ["jssip sipjs jssip"],
+    parking_with_relay_restart: ["jssip pjsip", "pjsip sipjs"],
+    ringing_with_relay_restart: ["jssip pjsip", "pjsip sipjs"],
 }
 _WITH_CARRIER = ["carrier jssip sipjs", "jssip sipjs carrier"]
 PROVIDER_CELLS: dict[Callable[..., Parties], list[str]] = {
     hold: ["jssip carrier", "carrier sipjs"],
     call_limit: ["jssip carrier"],
+    with_relay_restart(hold): ["jssip carrier", "carrier pjsip"],
+    with_relay_restart(blind_transfer): _WITH_CARRIER,
     fork: ["carrier jssip", "jssip sipjs"],
     voicemail: ["carrier sipjs", "jssip sipjs"],
     click_to_dial: ["jssip carrier"],

@@ -99,7 +99,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
         stored = dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, party_key)
         last_origin = _decode_origin(stored) or _initial_sdp_origin(dialog, party)
         sent_origin[0] = origin
-        if last_origin is not None and (last_origin.is_rewritten or dialog.has_bridge_state()):
+        if last_origin is not None and (last_origin.is_rewritten or dialog.has_bridge_state() or dialog.media_move):
             version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
             sent_origin[0] = last_origin._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
         return dialog.put_entry(_SDP_ORIGINS_RECORD_FIELD, party_key, sent_origin[0].encode())

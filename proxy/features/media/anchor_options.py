@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
+from proxy.features.dialog_tracking.admission import is_emergency_call
 from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.profiles import MEDIA_PROFILES
@@ -57,4 +58,6 @@ def anchor_request_media(
     session.caller_media_profile, session.callee_media_profile = caller_profile, callee_profile
     session.relay_interface_names, session.codecs = names, " ".join(codecs) if codecs else ""
     session.is_recorded = "yes" if record else ""
+    if is_emergency_call(request.forwarding):
+        dialog.queue_optional_field_for_next_write(b"sos", b"1")
     return media.anchor_call(dialog, session)

@@ -5,7 +5,7 @@ from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.commands cimport RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
-from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
+from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags, PartySdp
 from proxy.gateways.selection cimport GatewaySelector
 from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp
@@ -20,6 +20,8 @@ cdef class MediaAnchor:
     cdef readonly MediaRelayClient relay_client
     cdef readonly set session_ids_being_deleted, relays_with_playback_error
     cdef public str music_on_hold_path
+    cdef public bint allows_handover
+    cdef public object on_move_requested
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
     cpdef Dialog reload_dialog(self, Dialog dialog)
@@ -44,7 +46,7 @@ cdef class PendingSdpRewrite:
     cdef GatewaySelector relay_selector
     cdef object callback
     cdef RelayLeg receiver
-    cdef bint is_subsequent_offer
+    cdef bint is_subsequent_offer, is_offer_replayed
     cdef str relay_name
     cdef int sent_command_count
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)

@@ -14,17 +14,31 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
+from proxy.dialog.states import DialogState
+from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
+from proxy.features.media.move_state import (
+    BOTH_PARTIES,
+    NODE_FAILOVER,
+    RELAY_UNREACHABLE,
+    SESSION_LOST,
+    MediaMove,
+    count_move_result,
+    is_reinviting,
+    load_move,
+    put_move_result,
+    request_move,
+)
 from proxy.features.media.quality import (
     CallQualityStatsDict,
     add_packet_counts_of_previous_relays,
     merge_quality_stats,
     parse_media_relay_quality_stats,
 )
-from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
-from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
+from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response, is_unknown_session
+from proxy.features.media.session import MediaSession, PartySdp, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_MEDIA_RELAYS
 from proxy.sip.message import Message
@@ -61,9 +75,12 @@ class MediaAnchor:
         self.music_on_hold_path = ""  # path of the music-on-hold file on the relay hosts
         # relays whose playback failure has been logged
         self.relays_with_playback_error: set[str] = set()
+        self.allows_handover = False
+        self.on_move_requested: Callable[[Dialog], None] = lambda _: None  # set by `features/media_moves`
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
+        session.allows_handover = "yes" if self.allows_handover else ""
         return bool(dialog.update(_put_media_session, session.encode()))
 
     def reload_dialog(self, dialog: Dialog) -> Dialog | None:
@@ -132,9 +149,8 @@ class MediaAnchor:
         session = MediaSession() if current_dialog is None else load_media_session(current_dialog)
         if current_dialog is None or not session.undo_offer(sender_tag, receiver_tag):
             return
-        if session.previous_relay:
-            session_id = call_id_at_media_relay(current_dialog, session.relay_call_id_suffix)
-            self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
+        if session.previous_relay and not _has_party_moved(current_dialog):
+            self.discard_session(current_dialog, session)
             session.revert_to_previous_relay()
             store_media_session(current_dialog, session)
         else:
@@ -153,6 +169,26 @@ class MediaAnchor:
         del offer["replace"], answer["replace"]  # the o= versions that the parties see must not skip
         name = session.relay_name
         self.relay_client.send_command(name, offer, lambda _: self.relay_client.send_command(name, answer, on_done))
+
+    def discard_session(self, dialog: Dialog, session: MediaSession) -> None:
+        """Delete a session without its statistics, within a second of its relay being up."""
+        session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
+        self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
+
+    def complete_move(self, dialog: Dialog, relay_name: str) -> None:
+        """Record that both parties use the call's new session, and delete the old one.
+
+        `relay_name` is reported for a call that has no relay of its own, but is bridged to one that has.
+        """
+        move, old, now_ms = load_move(dialog), load_media_session(dialog), self.worker.wall_ms
+        if not dialog.update(_put_completed_move, old.relay_name or relay_name, now_ms):
+            return
+        if move is not None:
+            count_move_result(dialog, move, True, now_ms)
+        if old.previous_relay:
+            old.revert_to_previous_relay()
+            session_id = call_id_at_media_relay(dialog, old.relay_call_id_suffix)
+            self.delete_session_on_previous_relay(dialog, old.relay_name, session_id)
 
     def delete_session_on_previous_relay(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
@@ -201,7 +237,7 @@ class MediaAnchor:
         session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         if not session.relay_name:
             self.on_session_deleted(dialog, session_id, session.recording_files, {})
-        elif not (session_id in self.session_ids_being_deleted or self.relay_client.is_relay_down(session.relay_name)):
+        elif session_id not in self.session_ids_being_deleted:
             self.session_ids_being_deleted.add(session_id)
             on_deleted = partial(self.on_session_deleted, dialog, session_id, session.recording_files)
             self._delete_session(dialog, session, session.relay_name, session_id, on_deleted)
@@ -216,15 +252,17 @@ class MediaAnchor:
     ) -> None:
         """Store an ended call's quality statistics from the media relay's response to `delete`.
 
-        If the relay did not respond, the `delete` is retried later.
+        If the relay did not respond, the `delete` is retried later, and the CDR does not wait for that.
         """
         self.session_ids_being_deleted.discard(session_id)
         current_dialog = self.reload_dialog(dialog)
-        if current_dialog is None or ng_response is None or current_dialog.is_live:
+        if current_dialog is None or current_dialog.is_live:
             return
+        if ng_response is None:
+            self.discard_session(current_dialog, load_media_session(current_dialog))
         stats = add_packet_counts_of_previous_relays(
             current_dialog.get_optional_field(_DIALOG_FIELD_FOR_CALL_QUALITY),
-            parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
+            parse_media_relay_quality_stats(ng_response or {}, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
         if silent_parties and current_dialog.answered_ms:
@@ -232,7 +270,9 @@ class MediaAnchor:
             stats["silent"] = sorted(silent_parties)
         if recording:
             stats["recording"] = recording
-        current_dialog.update(_remove_media_session, stats)
+        move, ended_ms = load_move(current_dialog) if current_dialog.media_move else None, current_dialog.ended_ms
+        if current_dialog.update(_remove_media_session, stats) and move is not None:
+            count_move_result(current_dialog, move, False, ended_ms)
 
 
 class PendingSdpRewrite:
@@ -259,6 +299,7 @@ class PendingSdpRewrite:
         self.session: MediaSession | None = None
         self.encoded_stored_session = b""
         self.relay_selector: GatewaySelector | None = None  # relays left to fail over to
+        self.is_offer_replayed = False  # True if this answer goes to a session that the answerer has not been offered
         self.is_subsequent_offer = False  # True for a new offer in an established session
 
     def send_sdp_to_relay(self, session: MediaSession) -> None:
@@ -271,13 +312,10 @@ class PendingSdpRewrite:
         self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(
             self.receiver.sender_tag, self.receiver.tag
         )
-        if self.is_subsequent_offer or not session.relay_name:
-            session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
-            self.relay_selector = relay_client.select_relays(session_id, session.relay_set)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
             return
-        if self.is_subsequent_offer and relay_client.is_relay_down(session.relay_name):
+        if session.sdp_by_tag and relay_client.is_relay_down(session.relay_name):
             self._select_next_relay(session)
         elif self.is_subsequent_offer and session.would_lose_srtp_keys(self.message, self.sdp):
             self._assign_relay(session.relay_name, session)
@@ -289,14 +327,27 @@ class PendingSdpRewrite:
             return True  # another branch has already failed over
         wall_ms = self.media_anchor.worker.wall_ms
         if self.relay_selector is None:
-            return False
+            session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
+            self.relay_selector = self.media_anchor.relay_client.select_relays(session_id, session.relay_set)
         relay = self.relay_selector.next_gateway(wall_ms)
         if relay is not None and relay.name == session.relay_name:
             relay = self.relay_selector.next_gateway(wall_ms)
         if relay is None:
             return False
+        if session.sdp_by_tag:
+            self._request_move(session, RELAY_UNREACHABLE)
         self._assign_relay(relay.name, session)
         return True
+
+    def _request_move(self, session: MediaSession, cause: bytes) -> None:
+        """Have the parties re-INVITEd, unless this exchange itself will tell both of the new session."""
+        if self.is_subsequent_offer and is_reinviting(self.dialog):
+            return
+        move = MediaMove(cause, self.media_anchor.worker.wall_ms, session.relay_name.encode())
+        move.moved_parties = 0 if self.is_subsequent_offer else BOTH_PARTIES
+        self.is_offer_replayed = session.carries_sdp_answer(self.message)
+        if request_move(self.dialog, move) and move.moved_parties:
+            self.media_anchor.on_move_requested(self.dialog)
 
     def _assign_relay(self, relay_name: str, session: MediaSession) -> None:
         """Store in the dialog record the name of the media relay that the call is about to use.
@@ -304,7 +355,7 @@ class PendingSdpRewrite:
         This comes before the first command, so that another worker can delete the session after a
         crash.
         """
-        if self.is_subsequent_offer:
+        if session.sdp_by_tag:
             session.move_to_relay(relay_name, self.media_anchor.worker.wall_ms)
         else:
             session.relay_name = relay_name
@@ -323,7 +374,26 @@ class PendingSdpRewrite:
             command["via-branch"] = self.receiver.via_branch
         elif is_answer and session.has_branch(self.message.branch):
             command["via-branch"] = self.message.branch
-        self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
+        if self.is_offer_replayed:
+            self._replay_offer(command)
+        else:
+            self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
+
+    def _replay_offer(self, answer: dict[str, BencodeValue]) -> None:
+        """Create the session for an answer by repeating its offer, so that the offerer gets an SDP that it can use."""
+        session, receiver, client = load_media_session(self.dialog), self.receiver, self.media_anchor.relay_client
+        session.sdp_by_tag[receiver.sender_tag] = PartySdp(self.sdp)  # it shows the answerer's media profile
+        answerer = RelayLeg(receiver.sender_tag, receiver.tag, None, receiver.link)
+        offer = answerer.build_command(self.dialog, session, session.sdp_from(receiver.tag), False)
+        answer.pop("via-branch", None)
+
+        def on_response(response: NgResponse | None) -> None:
+            if response is None:
+                self._on_relay_response(None)
+            else:
+                client.send_command(self.relay_name, answer, self._on_relay_response)
+
+        client.send_command(self.relay_name, offer, on_response)
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
@@ -356,15 +426,24 @@ class PendingSdpRewrite:
         If there is no other relay, the same relay is tried again, but only after a timeout
         (`ng_response` is None). Return False if no further attempt is made.
         """
-        relay_client = self.media_anchor.relay_client
+        relay_client, is_answer = self.media_anchor.relay_client, session.carries_sdp_answer(self.message)
         failed_session = (self.relay_name, call_id_at_media_relay(self.dialog, session.relay_call_id_suffix))
         # that relay keeps the session either way
-        is_established_relay = self.is_subsequent_offer and not session.previous_relay
-        if self._select_next_relay(session):
+        is_established_relay = len(session.sdp_by_tag) > 0 and not session.previous_relay
+        if is_answer and ng_response is not None:
+            if self.is_offer_replayed or not is_unknown_session(ng_response):
+                return False
+            self._request_move(session, SESSION_LOST)
+            self._assign_relay(session.relay_name, session)
+        elif self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
                 relay_client.deletes_for_down_relays.append(failed_session)
         elif ng_response is not None or self.sent_command_count >= MAX_RELAY_ATTEMPTS:
-            if self.is_subsequent_offer and not is_established_relay:
+            if is_answer:  # it is forwarded unchanged, and a move needs it later
+                self._request_move(session, RELAY_UNREACHABLE)
+                session.update_offer_answer_state(self.message, self.sdp, self.sdp)
+                store_media_session(self.dialog, session)
+            elif session.previous_relay and not _has_party_moved(self.dialog):
                 relay_client.deletes_for_down_relays.append(failed_session)
                 session.revert_to_previous_relay()
                 store_media_session(self.dialog, session)
@@ -383,15 +462,22 @@ class PendingSdpRewrite:
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
                 session.recording_files = f"{session.recording_files} {name}".strip()
-        previous_relay = session.previous_relay if session.answerer_tag else ""
-        if previous_relay:
-            session.previous_relay = ""
         store_media_session(self.dialog, session)
-        if previous_relay:
-            relay_name, _, session_number = previous_relay.partition(" ")
-            self.media_anchor.delete_session_on_previous_relay(
-                self.dialog, relay_name, call_id_at_media_relay(self.dialog, session_number)
-            )
+        if (
+            session.answerer_tag
+            and (session.previous_relay or self.dialog.media_move)
+            and self._completes_move(session)
+        ):
+            self.media_anchor.complete_move(self.dialog, "")
+
+    def _completes_move(self, session: MediaSession) -> bool:
+        """Return True if this answer ends an exchange in which the parties themselves have moved to a new session."""
+        call, move = self.dialog, load_move(self.dialog)
+        if move is None:
+            return True
+        if self.is_offer_replayed or is_reinviting(call) or call.transfer_state or call.state != DialogState.CONFIRMED:
+            return False
+        return bool(session.previous_relay) or move.cause in (SESSION_LOST, NODE_FAILOVER)
 
     def _fail(self) -> None:
         """Handle an SDP that no media relay has accepted, by calling the callback with None. If
@@ -404,8 +490,7 @@ class PendingSdpRewrite:
             self.callback(None)
             return
         if session.relay_name:  # it may have received the offer, and only its response was lost
-            session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
-            self.media_anchor.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
+            self.media_anchor.discard_session(self.dialog, session)
         self.dialog.update(_remove_media_session, {})
         self.callback(b"")
 
@@ -437,6 +522,20 @@ def _put_media_session(dialog: Dialog, session: bytes) -> bool:
     return True
 
 
+def _has_party_moved(dialog: Dialog) -> bool:
+    """Return True if a party may already use the call's new session, which must therefore stay."""
+    move = load_move(dialog)
+    return move is not None and move.moved_parties != 0
+
+
+def _put_completed_move(dialog: Dialog, relay_name: str, now_ms: int) -> bool:
+    session = load_media_session(dialog)
+    session.previous_relay = ""
+    dialog.media_relay_state = session.encode()
+    put_move_result(dialog, relay_name, now_ms)
+    return True
+
+
 def add_call_quality(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:
     """Add a media relay's statistics to a call. Return False if there are none, or the CDR is being written."""
     stored = dialog.media_stats
@@ -448,4 +547,6 @@ def _remove_media_session(dialog: Dialog, new_stats: CallQualityStatsDict) -> bo
     """Replace a call's media session with its final statistics."""
     dialog.media_relay_state, dialog.media_stats = b"", merge_quality_stats(dialog.media_stats, new_stats)
     dialog.flags &= ~FLAG_USES_MEDIA_RELAY
+    if dialog.media_move:
+        put_move_result(dialog, "", dialog.ended_ms)
     return True

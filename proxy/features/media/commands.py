@@ -93,7 +93,9 @@ class RelayLeg:
         Every offer repeats all options, because the relay may have restarted.
         """
         profile = self.media_profile(dialog, session, sdp)
-        command: dict[str, BencodeValue] = {ENCODED_PAIRS: relay_options(profile, self.link is not None)}
+        keeps_ports = self.link is not None or bool(session.previous_relay)
+        options = relay_options(profile, keeps_ports, bool(session.allows_handover))
+        command: dict[str, BencodeValue] = {ENCODED_PAIRS: options}
         command["command"] = b"answer" if is_answer else b"offer"
         command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         command["from-tag"] = session.tag_at_relay(self.tag if is_answer else self.sender_tag)

@@ -17,3 +17,6 @@ cdef class MediaHooks(Feature):
     cpdef bint delay_stateless_forwarding(
         self, Message message, object resume_callback, Address destination
     ) except -1
+
+
+cdef bint _may_offer(Message request) except -1

@@ -9,8 +9,10 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
+from proxy.errors import RequestRejected
 from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.move_state import is_reinviting
 from proxy.features.media.stateless_sdp import rewrite_sdp_for_stateless_forwarding
 from proxy.features.media.update_fork import create_bridged_update_fork
 from proxy.sip.address import Address
@@ -33,6 +35,8 @@ class MediaHooks(Feature):
         if dialog is None:
             return None
         message = forwarding_state.message
+        if dialog.has_leg() and _may_offer(message) and is_reinviting(dialog):
+            raise RequestRejected("Request Pending", 491)
         if message.method == "UPDATE" and dialog.bridge is not None:
             return create_bridged_update_fork(forwarding_state, dialog)
         if dialog.has_flag(FLAG_USES_MEDIA_RELAY):
@@ -46,6 +50,10 @@ class MediaHooks(Feature):
     ) -> bool:
         """Hold an ACK or response back until the media relay has rewritten its SDP."""
         return rewrite_sdp_for_stateless_forwarding(self.worker, message, resume_callback, destination)
+
+
+def _may_offer(request: Message) -> bool:
+    return request.method == "INVITE" or (request.method == "UPDATE" and request.body_end > request.body_start)
 
 
 def install_media_anchoring(worker: WorkerContext, media_anchor: MediaAnchor | None) -> None:

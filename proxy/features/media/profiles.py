@@ -83,7 +83,7 @@ def default_profile(sip_transport: int, offer: bytes) -> MediaProfile:
 
 
 @cache
-def relay_options(profile: MediaProfile, has_link: bool) -> bytes:
+def relay_options(profile: MediaProfile, keeps_ports: bool, allows_handover: bool) -> bytes:
     """Return the encoded rtpengine options for an SDP whose receiver has `profile`."""
     # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
     options: dict[str, BencodeValue] = {"ICE": "force" if profile.uses_ice else "remove", "SDES": ["pad"]}
@@ -99,8 +99,9 @@ def relay_options(profile: MediaProfile, has_link: bool) -> bytes:
         elif profile.uses_sdes:
             options["DTLS"] = "off"
     # A party keeps its port when its peer changes, and another DTLS port would need another handshake.
-    if has_link or (profile.protocol and profile.uses_dtls):
-        options["flags"] = ["port-latching"]
+    flags = ["port-latching"] if keeps_ports or (profile.protocol and profile.uses_dtls) else []
+    if flags or allows_handover:
+        options["flags"] = flags + ["media-handover"] * allows_handover
     return encode_pairs_once(options)
 
 

@@ -20,6 +20,7 @@ cdef class ReceivingLeg:
     cdef public object continue_session
     cdef bytes via_branch
     cdef int rejected_offer_count
+    cdef public bint requires_relays
 
 cpdef produce_sdp(WorkerContext worker, ReceivingLeg receiver, Message message, object callback)
 @cython.locals(media=MediaAnchor, hop=RelayHop, in_call=Message, leg=RelayLeg)

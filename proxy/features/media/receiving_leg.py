@@ -40,6 +40,7 @@ class ReceivingLeg:
         address: The receiver's signalling address; it may be None once the receiver has sent SDP.
         via_branch: For an initial INVITE, the Via branch, which gets its own offer.
         rejected_offer_count: How many offers of that INVITE the receiver has rejected.
+        requires_relays: True if even a call with a link must not go on without its relay.
         continue_session: Fits the SDP into the receiver's offer/answer state. None if that is not
             needed, because the receiver's session is new or comes from the sender alone.
     """
@@ -52,6 +53,7 @@ class ReceivingLeg:
         self.continue_session = continue_session
         self.via_branch = b""
         self.rejected_offer_count = 0
+        self.requires_relays = False
 
 
 def produce_sdp(
@@ -91,7 +93,7 @@ def _on_relay_passed(
     hop_index: int,
     sdp: bytes | None,
 ) -> None:
-    if sdp is None and receiver.relay_hops[hop_index].link is None:
+    if sdp is None and (receiver.requires_relays or receiver.relay_hops[hop_index].link is None):
         callback(None)
     else:
         _pass_relay(worker, receiver, copy_message_with_sdp(message, sdp) if sdp else message, callback, hop_index + 1)

@@ -295,5 +295,11 @@ def parse_ng_response(body: bytes) -> NgResponse:
     return response
 
 
+def is_unknown_session(response: NgResponse) -> bool:
+    """Return True if a relay has responded that it does not have the session."""
+    reason = response.get(b"error-reason")
+    return isinstance(reason, bytes) and reason.lower().startswith(b"unknown call-id")
+
+
 def ignore_response(ng_response: NgResponse | None) -> None:
     """Do nothing; this is the callback for a media relay command whose response is not needed."""

@@ -30,6 +30,7 @@ SESSION_STR_FIELDS_BY_RECORD_KEY: Final = {
     b"networks": "relay_interface_names",
     b"codecs": "codecs",
     b"records": "is_recorded",
+    b"handover": "allows_handover",
     b"recording": "recording_files",
 }
 SESSION_BYTES_FIELDS_BY_RECORD_KEY: Final = {
@@ -84,6 +85,7 @@ class MediaSession:
         self.relay_interface_names = ""
         self.codecs = ""  # the only codecs offered to the callee, space-separated
         self.is_recorded = ""  # "yes": the relay records the call
+        self.allows_handover = ""  # "yes": the relay follows a party whose RTP comes from a new address
         self.recording_files = ""  # the recording files, space-separated
         self.offerer_tag = b""  # tag of the party that made the last offer
         self.answerer_tag = b""  # tag of the party that answered it; b"": no answer yet
@@ -105,6 +107,7 @@ class MediaSession:
         _append_text_pair_if_set(pairs, b"networks", self.relay_interface_names)
         _append_text_pair_if_set(pairs, b"codecs", self.codecs)
         _append_text_pair_if_set(pairs, b"records", self.is_recorded)
+        _append_text_pair_if_set(pairs, b"handover", self.allows_handover)
         _append_text_pair_if_set(pairs, b"recording", self.recording_files)
         _append_bytes_pair_if_set(pairs, b"offerer", self.offerer_tag)
         _append_bytes_pair_if_set(pairs, b"answerer", self.answerer_tag)
@@ -227,6 +230,8 @@ class MediaSession:
         The previous session is remembered and keeps running until the offer is answered.
         """
         self.previous_relay = self.previous_relay or f"{self.relay_name} {self.relay_call_id_suffix}"
+        if self.relay_call_id_suffix.isdecimal():
+            session_number = max(session_number, int(self.relay_call_id_suffix) + 1)
         self.relay_name, self.relay_call_id_suffix = relay_name, str(session_number)
 
     def revert_to_previous_relay(self) -> None:

@@ -40,6 +40,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.move_state import is_reinviting
 from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
@@ -225,7 +226,8 @@ class InDialogSender(ByeSender):
         headers, sdp = session_timer_headers_for_reinvite(party), b""
         # In bridged calls the last SDP is known only for legs with a session timer (`store_sent_sdp`).
         if request.method == "INVITE" and (headers or not dialog.bridge_state):
-            if dialog.bridge_state and self.bridged_calls.is_being_transferred(dialog.key):  # a refresh would undo that
+            # a refresh would undo a move of the media, or a transfer
+            if is_reinviting(dialog) or (dialog.bridge_state and self.bridged_calls.is_being_transferred(dialog.key)):
                 self._on_refresh_result(party.reference, noop_status_callback, STATUS_REQUEST_PENDING)
                 return False
             sdp = party.other.sdp

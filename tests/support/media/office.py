@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import socket
 from collections import deque
+from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 
 from loadtests.nodes.rtpengine import Rtpengine
-from proxy.features.media.anchoring import MediaAnchor
+from proxy.dialog.dialog import Dialog
+from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session
 from proxy.features.media.hooks import install_media_anchoring
+from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.media.relays import MediaRelayClient
+from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings, encode_check_request
 from proxy.gateways.gateway import Gateway, GatewayEntry
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.gateway_table import GatewayTable
 from tests.support.calls.flow import CollectingSweep
 from tests.support.calls.world import World
 from tests.support.media.endpoint import Endpoint, Session
 from tests.support.media.offer_answer import streams_of
+from workers.settings.media import MediaSettings
 from workers.settings.storage import DialogSettings
 
 _serial = count()
+RELAY_NAMES = ("first", "second", "third")
+MOVE_REASONS = ("restart", "crash", "cut link", "command")
 
 
 class Office:
@@ -36,12 +44,42 @@ class Office:
             directory, self.policy, dialogs=dialogs, listeners=("127.0.82.1:5060",), streams=("ws:127.0.82.1:8080",)
         )
         self._to_server: deque[tuple[Endpoint, bytes]] = deque()
-        self._to_relay: deque[bytes] = deque()
+        self._to_relay: deque[tuple[str, bytes]] = deque()
+        self.unreachable_relays: set[str] = set()  # of RELAY_NAMES, which all lead to the one rtpengine
+        self.expected_warnings: set[str] = set()
+        self.ended_calls: dict[bytes, Dialog] = {}  # as the sweep last saw them
+        self.anchor_options: dict[str, object] = {}
+        self.before_delivery: Callable[[], None] = lambda: None  # runs before each message, to inject faults
         self._is_running = False
         self.muted_count = 0  # parties whose RTP the relay drops
-        for call_id in relay.active_call_ids():  # left by a failed test
-            relay.ng_command("delete", **{"call-id": call_id})
+        self.restart_relay()  # a failed test may have left sessions
         self._connect_relay()
+
+    def restart_relay(self) -> None:
+        """Make the relay forget all sessions."""
+        for call_id in self.relay.active_call_ids():
+            self.relay.ng_command("delete", **{"call-id": call_id})
+
+    def dialogs(self) -> list[Dialog]:
+        tracker = self.world.worker.dialog_tracker
+        return [tracker.get_dialog(key) for rows in iter_batches(tracker.store.table.scan, 100) for key, _ in rows]
+
+    def start_move(self, reason: str) -> None:
+        """Give the calls one of the `MOVE_REASONS`; they move as the time advances."""
+        calls = [call for call in self.dialogs() if call.is_live and load_media_session(call).relay_name]
+        if reason in ("restart", "crash"):
+            self.restart_relay()
+        for call in calls:
+            name = load_media_session(call).relay_name
+            if reason == "command":
+                request_move(call, MediaMove(BY_COMMAND, self.world.worker.wall_ms, name.encode()))
+            elif reason != "restart":
+                self.unreachable_relays.add(name)
+                self.expected_warnings |= {"media relay is down", "media relay is up again"}
+            self._check_media(call)
+
+    def _check_media(self, call: Dialog) -> None:
+        self.moves.on_check_request(encode_check_request(call, self.world.worker.wall_ms)[1])
 
     def restart_worker(self) -> None:
         self.world.start_worker()
@@ -49,9 +87,14 @@ class Office:
 
     def _connect_relay(self) -> None:
         worker, table = self.world.worker, GatewayTable.create(None, 16)
-        self._client = MediaRelayClient(worker, table, lambda _, data: self._to_relay.append(data), f"o{next(_serial)}")
-        self._client.set_relays({0: [Gateway(GatewayEntry("relay", ""), table.find_or_allocate_row(b"relay", 1))]})
-        install_media_anchoring(worker, MediaAnchor(worker, self._client))
+        self._client = MediaRelayClient(worker, table, lambda *sent: self._to_relay.append(sent), f"o{next(_serial)}")
+        relays = [Gateway(GatewayEntry(name, ""), table.find_or_allocate_row(name.encode(), 1)) for name in RELAY_NAMES]
+        self._client.set_relays({0: relays})
+        self.media, defaults = MediaAnchor(worker, self._client), MediaSettings()
+        settings = MoveSettings(defaults.move_calls, defaults.move_timeout, defaults.move_rate)
+        self.moves = MoveScheduler(self.world.bridged_calls, self.media, settings, lambda: 1)
+        self.media.on_move_requested = self._check_media
+        install_media_anchoring(worker, self.media)
 
     async def policy(self, request) -> None:
         if request.method == "REFER":
@@ -76,6 +119,7 @@ class Office:
             request.anchor_media(
                 caller=caller if not request.message.body and request.dialog is None and caller != "webrtc" else "",
                 callee=profiles[0] if len(profiles) == 1 and profiles != ["webrtc"] else "",
+                **self.anchor_options,
             )
         if user.startswith("*8"):
             await request.pick_up(user[2:])
@@ -99,13 +143,16 @@ class Office:
         self._is_running = True
         sent = self.world.collect_sent_messages() + self.world.wait(seconds)
         while sent or self._to_server or self._to_relay:
+            self.before_delivery()
             if sent:
                 datagram = sent.pop(0)
                 for phone in self.phones:
                     if phone.at.host == datagram.to.host:
                         phone.receive(datagram.message)
             elif self._to_relay:
-                self._client.on_datagram(self._ask_relay(self._to_relay.popleft()))
+                name, command = self._to_relay.popleft()
+                if name not in self.unreachable_relays:
+                    self._client.on_datagram(self._ask_relay(command))
             else:
                 phone, data = self._to_server.popleft()
                 sent += self.world.deliver(data, phone.at)
@@ -124,16 +171,21 @@ class Office:
         for _ in range(seconds):
             for _ in range(10):
                 self.run(0.1)
+            self.ended_calls |= {call.key: call for call in self.dialogs() if not call.is_live}
             sweep = CollectingSweep(self.world.worker.dialog_tracker)
             sweep.process_due_dialogs()
             for key in sweep.due_keys:
                 self.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
+            for call in filter(is_media_anchored, self.dialogs()):
+                self._check_media(call)
+            self._client.tick()
             self.run()
 
     def assert_valid(self) -> None:
         violations = [text for phone in self.phones for text in phone.checker.violations]
         assert not violations, violations[0]
-        assert not [event for event in self.world.log.events if event[0] in ("warning", "error")]
+        problems = [event for event in self.world.log.events if event[0] in ("warning", "error")]
+        assert not [event for event in problems if event[1] not in self.expected_warnings]
 
     def assert_connected(self, *calls: Session) -> None:
         """Assert that the audio of each of two calls reaches the other one, according to the relay's own state."""

@@ -31,7 +31,7 @@ from workers.control.commands.help_texts import describe_parameters, describe_re
 from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
 from workers.control.commands.location import LocationCommands
-from workers.control.commands.media import MediaCommands
+from workers.control.commands.media_moves import MediaMoveCommands
 from workers.control.commands.parking import ParkingCommands
 from workers.control.commands.permissions import hide_secrets, is_change
 from workers.control.commands.script_tables import ScriptTableCommands
@@ -55,7 +55,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     DialogCommands,
     GatewayCommands,
     LimitCommands,
-    MediaCommands,
+    MediaMoveCommands,
     StirCommands,
     ParkingCommands,
     HistoryCommands,
@@ -227,7 +227,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
     "Transfers, B2BUA and call parking": (B2bCommands, ParkingCommands),
     "Gateways and routing": (GatewayCommands,),
     "Rate limits and blocking": (LimitCommands,),
-    "Media relays": (MediaCommands,),
+    "Media relays": (MediaMoveCommands,),
     "STIR/SHAKEN": (StirCommands,),
     "Connections": (ConnectionCommands,),
     "Policy tables": (ScriptTableCommands,),

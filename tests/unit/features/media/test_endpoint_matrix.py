@@ -9,13 +9,14 @@ from __future__ import annotations
 import shutil
 from inspect import signature
 from itertools import product
+from zlib import crc32
 
 import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from tests.support.media.endpoint import PROTOCOLS
 from tests.support.media.offer_answer import streams_of
-from tests.support.media.office import Office
+from tests.support.media.office import MOVE_REASONS, Office
 from tests.support.sizes import IS_FULL_SIZE
 from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
@@ -167,17 +168,30 @@ def relay(tmp_path_factory):
 
 
 def assert_call_works(office, one, other):
-    """Assert that two calls are connected, stay so through each kind of renegotiation, and free the relay."""
+    """Assert that two calls stay connected through each kind of renegotiation and a move, and free the relay."""
     office.assert_connected(one, other)
+    renegotiate(office, one, other)
+    if old_sessions := {*office.relay.active_call_ids()}:
+        kinds = "".join(phone.profile + phone.media[-1] for phone in office.phones)
+        office.start_move(MOVE_REASONS[crc32(kinds.encode()) % len(MOVE_REASONS)])
+        office.wait(2)
+        office.unreachable_relays.clear()
+        office.wait(2)
+        assert old_sessions.isdisjoint(office.relay.active_call_ids())
+        office.assert_connected(one, other)
+        renegotiate(office, one, other)
+    one.hang_up()
+    office.wait(3)
+    assert other.is_ended
+    assert not office.relay.active_call_ids()
+
+
+def renegotiate(office, one, other):
     one.hold()
     one.hold(False, "UPDATE")
     other.hold(False)
     other.request("INVITE")
     office.assert_connected(one, other)
-    one.hang_up()
-    office.wait(3)
-    assert other.is_ended
-    assert not office.relay.active_call_ids()
 
 
 @pytest.mark.parametrize(("feature", "kinds", "is_b2bua"), list(cells()))

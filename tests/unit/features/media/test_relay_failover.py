@@ -155,7 +155,9 @@ def test_packet_counts_of_two_relays_are_summed(pair):
     second.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     first.delete_result = {"tags": {"alice2": {}, "bob": statistics["tags"]["alice2"]}}
-    assert call.hang_up_and_get_cdr()["media"] == {"caller": {"packets": 18}, "callee": {"packets": 9}}
+    media = call.hang_up_and_get_cdr()["media"]
+    assert (media["caller"], media["callee"]) == ({"packets": 18}, {"packets": 9})
+    assert [move["to"] for move in media["moves"]] == [second.name, first.name]
     assert first.pop_commands()[-1] == "delete alice2", "the delete has the caller's tag, or it returns no statistics"
 
 

@@ -174,9 +174,10 @@ def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
     call.sweep()
     assert call.relay.pop_commands() == [], "a relay that is down gets only pings"
     call.relay.is_unresponsive = False
-    relay_client.tick()
-    call.sweep()
-    assert call.relay.pop_commands() == ["ping", "delete alice2"]
+    for _ in range(2):
+        relay_client.tick()
+        call.sweep()
+    assert call.relay.pop_commands() == ["ping", "delete"]
 
 
 def test_relay_that_responds_too_late_gets_delete(tmp_path):

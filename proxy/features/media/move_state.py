@@ -1,0 +1,121 @@
+"""The stored state of a call that has to move to another media relay, and the marks that a move leaves in its CDR.
+
+`features/media_moves` carries the move out. Two bridged calls each store the same state.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import orjson
+
+from proxy.dialog.bridge import SerializableDialogData
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.view import DialogView
+from proxy.features.media.quality import decode_quality_stats
+from proxy.limits import counters
+
+# Why a call moves, as its CDR reports it. Only the first proves that the audio has stopped.
+SESSION_LOST: Final = b"session_lost"  # the relay that had the session no longer knows it
+RELAY_UNREACHABLE: Final = b"relay_unreachable"  # its control port does not respond
+NODE_FAILOVER: Final = b"node_failover"  # the session is on a loopback address of another node
+BY_COMMAND: Final = b"command"
+BOTH_PARTIES: Final = 0b11
+MAX_LISTED_MOVES: Final = 10  # per CDR; the latest are kept
+
+
+@dataclass(slots=True)
+class MediaMove(SerializableDialogData):
+    """A pending move. The parties are numbered as in `Conversation.parties`, and times are Unix ms."""
+
+    cause: bytes = b""
+    since_ms: int = 0  # when the relay was last known to have the session
+    source: bytes = b""  # that relay
+    target: bytes = b""  # the relay and the set that a command has chosen, if any
+    target_set: bytes = b""
+    serial: int = 0  # rises with each change, so that a worker notices when it has been superseded
+    retry_at_ms: int = 0
+    failures: int = 0
+    failed_party: int = 0  # the bit of the party whose re-INVITE failed last
+    moved_parties: int = 0  # a bit for each party that may have left the original session
+    reinviting_until_ms: int = 0  # set while an offer of this server is pending
+    is_commanded: int = 0  # an operator has asked for the move, whatever its cause
+    deadline_ms: int = 0  # for a lost session, when to end the call
+    ends_call: int = 0
+
+    def ms_without_relay(self, call: DialogView, now_ms: int) -> int:
+        """Return for how long an answered call may have been silent."""
+        if self.cause == BY_COMMAND or not call.answered_ms:
+            return 0
+        return max(now_ms - max(self.since_ms, call.answered_ms), 0)
+
+
+def load_move(call: DialogView) -> MediaMove | None:
+    """Return a copy of a call's pending move, or None."""
+    return MediaMove.decode(call.media_move) if call.media_move else None
+
+
+def is_reinviting(call: Dialog) -> bool:
+    """Return True while a move's own offer is pending in a call."""
+    move = load_move(call)
+    return move is not None and call.store.wall_ms < move.reinviting_until_ms
+
+
+def request_move(call: Dialog, wanted: MediaMove) -> bool:
+    """Store that a call has to move, which restarts a move in progress. Return False if that is not stored."""
+    is_new = not call.media_move
+    is_stored = bool(call.update(_merge_move, wanted))
+    call.store.counters.add(counters.MEDIA_MOVES_STARTED, is_new and is_stored)
+    return is_stored
+
+
+def _merge_move(call: Dialog, wanted: MediaMove) -> bool:
+    move = load_move(call) or MediaMove(BY_COMMAND, wanted.since_ms, wanted.source)
+    if wanted.cause == BY_COMMAND:
+        move.target, move.target_set, move.is_commanded = wanted.target, wanted.target_set, 1
+    elif move.cause == BY_COMMAND:
+        move.cause, move.since_ms = wanted.cause, wanted.since_ms
+    move.moved_parties |= wanted.moved_parties
+    move.serial, move.retry_at_ms = move.serial + 1, 0
+    call.media_move = move.encode()
+    return call.is_live
+
+
+def put_move_result(call: Dialog, relay_name: str, now_ms: int) -> bool:
+    """Replace a call's pending move by its marks in the CDR and the history. Return False if none is pending.
+
+    `relay_name` is the new relay; it is empty if the call has ended first.
+    """
+    move = load_move(call)
+    if move is None:
+        return False
+    stats, seconds = decode_quality_stats(call.media_stats), move.ms_without_relay(call, now_ms) / 1_000
+    call.media_move = call.media_before_move = b""
+    if relay_name:
+        relays = {"from": move.source.decode("utf-8", "replace"), "to": relay_name}
+        entry = {"time": now_ms / 1_000, **relays, "cause": move.cause.decode("ascii", "replace"), "seconds": seconds}
+        stats["moves"] = [*stats.get("moves", ()), entry][-MAX_LISTED_MOVES:]
+        call.media_node = b"%d" % call.store.rules.node_id
+    elif not seconds:
+        return True
+    total = stats["seconds_without_relay"] = round(stats.get("seconds_without_relay", 0) + seconds, 3)
+    if move.ends_call:
+        stats["lost"] = True
+        _move_end_back(call, now_ms - move.ms_without_relay(call, now_ms))
+    moves = [f"media moved to {entry['to']}" for entry in stats.get("moves", ())]
+    call.media_summary = ", ".join([f"{total:.1f} s without a media relay"] * (total > 0) + moves).encode()
+    call.media_stats = orjson.dumps(stats)
+    return True
+
+
+def _move_end_back(call: Dialog, end_ms: int) -> None:
+    call.ended_ms = end_ms
+    for callee in call.callees:
+        callee.ended_at_ms = min(callee.ended_at_ms, max(end_ms, callee.answered_at_ms))
+
+
+def count_move_result(call: Dialog, move: MediaMove, has_moved: bool, now_ms: int) -> None:
+    """Update the statistics after `put_move_result` has been committed."""
+    call.store.counters.add(counters.MEDIA_MOVES_COMPLETED, has_moved)
+    call.store.counters.add(counters.MS_WITHOUT_MEDIA_RELAY, move.ms_without_relay(call, now_ms))

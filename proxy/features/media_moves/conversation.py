@@ -1,0 +1,75 @@
+"""The two parties that hear each other, and the one or two calls between them."""
+
+from __future__ import annotations
+
+from proxy.dialog.bridged import find_other_dialog_of_bridge
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import DialogState
+from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.view import DialogView, Party
+from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.move_state import SESSION_LOST, MediaMove, load_move
+from proxy.features.media.session import MediaSession
+
+
+def leading_key(call: DialogView) -> bytes:
+    """Return the key of the call whose worker moves this call, and any call that is bridged to it."""
+    bridge = call.bridge if call.has_bridge_state() else None
+    return call.key if bridge is None else min(call.key, bridge.bridged_dialog_key or call.key)
+
+
+class Conversation:
+    """A snapshot of a call, and of the call that is bridged to it."""
+
+    def __init__(self, tracker: DialogTracker, call: Dialog) -> None:
+        partner = find_other_dialog_of_bridge(tracker, call)
+        self.calls = [call] if partner is None else [call, partner]
+
+    @property
+    def move(self) -> MediaMove | None:
+        """The pending move. If two calls had their own before they were bridged, it is the more pressing one."""
+        moves = filter(None, map(load_move, self.calls))
+        return max(moves, key=lambda move: (move.cause == SESSION_LOST, move.moved_parties, move.serial), default=None)
+
+    @property
+    def sessions(self) -> list[tuple[Dialog, MediaSession]]:
+        """The calls that have a session on a relay, with that session."""
+        stored = [(call, load_media_session(call)) for call in self.calls]
+        return [(call, session) for call, session in stored if session.relay_name and session.sdp_by_tag]
+
+    @property
+    def parties(self) -> list[Party]:
+        """The parties of the answered legs that have not left."""
+        callees = [callee for call in self.calls for callee in call.callees if callee.is_confirmed]
+        return [party for callee in callees for party in (callee.other, callee) if party.is_in_call]
+
+    @property
+    def is_emergency(self) -> bool:
+        """True for an emergency call."""
+        return any(call.emergency_mark for call in self.calls)
+
+    @property
+    def is_established(self) -> bool:
+        """False while a party is ringing, has yet to send its ACK, or is being transferred."""
+        is_settled = all(call.state == DialogState.CONFIRMED and not call.transfer_state for call in self.calls)
+        return is_settled and len(self.parties) == 2
+
+    def sdp_from(self, party: Party) -> bytes:
+        """Return a party's latest SDP as the first relay on its way received it; empty if none is stored."""
+        for call, session in sorted(self.sessions, key=lambda item: item[0] is not party.dialog):
+            tag = self._tag_in(call, party)
+            return session.negotiated_sdp_from(tag) if tag in session.sdp_by_tag else b""
+        return b""
+
+    def sdp_after_relays(self, party: Party) -> bytes:
+        """Return a party's latest SDP as the last relay on its way rewrote it; empty if none is stored."""
+        for call, session in sorted(self.sessions, key=lambda item: item[0] is party.dialog):
+            stored = session.sdp_by_tag.get(self._tag_in(call, party))
+            return b"" if stored is None else stored.rewritten_sdp
+        return b""
+
+    def _tag_in(self, call: Dialog, party: Party) -> bytes:
+        """Return the tag that stands for a party in a call. In the bridged call, that is the tag of the link."""
+        if call is party.dialog:
+            return party.tag
+        return next(peer.other.tag for peer in self.parties if peer.dialog is call)

@@ -1,0 +1,323 @@
+"""The move of one conversation: ask its relays, create new sessions, re-INVITE both parties, release the old sessions.
+
+Each step is stored before it is taken. A worker or node that finds an unfinished move starts again with the first
+re-INVITE, on the sessions that are stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from proxy.core.next_hop.leg_route import find_closed_flow, route_to_party
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import EndReason
+from proxy.dialog.view import Party
+from proxy.errors import BadMessage
+from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
+from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.commands import call_id_at_media_relay
+from proxy.features.media.move_state import BY_COMMAND, SESSION_LOST, MediaMove
+from proxy.features.media.relays import NgResponse
+from proxy.features.media_moves.conversation import Conversation, leading_key
+from proxy.features.media_moves.offer import NOT_DELIVERED, MoveOffer
+from proxy.features.media_moves.relay_choice import cause_to_move, choose_relay, is_on_peer_loopback
+from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
+from proxy.features.uac.dialog_requests import GLARE_STATUSES
+from proxy.limits.counters import CALLS_ENDED_WITHOUT_MEDIA, MEDIA_MOVE_FAILURES, MEDIA_MOVES_STARTED
+
+if TYPE_CHECKING:
+    from proxy.features.media_moves.scheduler import MoveScheduler
+
+_POLL_MS: Final = 200  # while the call, a party or a relay is not ready
+_QUERY_INTERVAL_MS: Final = 1_000
+_RECONNECT_INTERVAL_MS: Final = 5_000  # between re-INVITEs that need a new connection
+_PENDING_OFFER_WAIT_MS: Final = 2_000  # then the parties decide whether there is glare
+_REINVITE_TIMEOUT_MS: Final = 35_000
+_GLARE_BACKOFF_MS: Final = (2_100, 500)  # by `Party.is_caller` of the recipient (RFC 3261 §14.1)
+_RETRY_DELAYS_MS: Final = (1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)  # the last one is repeated
+_MAX_GLARE_RETRIES: Final = 5
+_MAX_OFFERS: Final = 4  # per attempt, if the parties keep changing their answers
+
+
+class MoveRun:
+    """One worker's work on a conversation. Each call of `resume` ends in the scheduler's `pause` or `finish`."""
+
+    conversation: Conversation  # as of the last `_reload`
+
+    def __init__(self, scheduler: MoveScheduler, key: bytes, since_ms: int) -> None:
+        self._scheduler, self.key, self._since_ms = scheduler, key, since_ms
+        self._bridges, self._media, self._worker = scheduler.bridges, scheduler.media, scheduler.bridges.worker
+        self._move = MediaMove(serial=-1)  # without a cause, no move is pending
+        self._query_at_ms = self._reconnect_at_ms = self._busy_until_ms = 0
+        self._has_turn = False
+        self._offers: list[MoveOffer] = []  # those accepted in this attempt
+
+    def _reload(self) -> bool:
+        """Read the calls again. Finish and return False if they have ended, or another process has changed the move."""
+        call = self._bridges.in_dialog_sender.load_owned_dialog(self.key)
+        if call is not None and leading_key(call) != self.key:  # it has been transferred
+            self._media.on_move_requested(call)
+        elif call is not None and call.is_live:
+            self.conversation = Conversation(self._bridges.dialog_tracker, call)
+            move = self.conversation.move or MediaMove()
+            if self._move.serial in (-1, move.serial):
+                self._move = move
+                return True
+        self._scheduler.finish(self)
+        return False
+
+    def _store(self, change: Callable[[Dialog], None] | None = None) -> bool:
+        """Store the move and a further change in each call. After a failed write, start over and return False."""
+        self._move.serial = self._move.serial + 1 if self._move.cause else 0
+        encoded = self._move.encode() if self._move.cause else b""
+
+        def assign(call: Dialog) -> bool:
+            call.media_move = encoded
+            if change is not None:
+                change(call)
+            return call.is_live
+
+        if all(call.update(assign) for call in self.conversation.calls):
+            return True
+        self._move.serial = -1
+        self._scheduler.pause(self, _POLL_MS)
+        return False
+
+    # -- deciding -------------------------------------------------------------------------------------------------
+
+    def resume(self) -> None:
+        """Take the next step."""
+        if not self._reload():
+            return
+        is_decided = self._move.cause == SESSION_LOST or self._move.moved_parties
+        if is_decided or (self._move.cause and (self._has_turn or self._worker.wall_ms < self._query_at_ms)):
+            self._attempt_when_ready()
+        else:
+            self._query_at_ms = self._worker.wall_ms + _QUERY_INTERVAL_MS
+            self._query(0)
+
+    def _query(self, index: int) -> None:
+        """Ask the relay of each session from `index` on whether it still has that session."""
+        sessions, client = self.conversation.sessions, self._media.relay_client
+        if index >= len(sessions):
+            self._on_sessions_found()
+            return
+        call, session = sessions[index]
+        on_response = partial(self._on_query_response, index, call, session.relay_name)
+        if client.is_relay_down(session.relay_name):
+            on_response(None)
+        else:
+            session_id = call_id_at_media_relay(call, session.relay_call_id_suffix)
+            client.send_command(session.relay_name, {"command": "query", "call-id": session_id}, on_response, True)
+
+    def _on_query_response(self, index: int, call: Dialog, relay_name: str, response: NgResponse | None) -> None:
+        if not self._reload():
+            return
+        cause, move = cause_to_move(call, relay_name, response), self._move
+        if not cause:
+            self._query(index + 1)
+        elif all(call.media_relay_state != current.media_relay_state for current in self.conversation.calls):
+            self._scheduler.pause(self, _POLL_MS)  # an offer or answer has crossed the query
+        elif cause == move.cause:
+            self._attempt_when_ready()
+        else:
+            self._worker.counters.add(MEDIA_MOVES_STARTED, 0 if move.cause else len(self.conversation.calls))
+            if move.cause in (b"", BY_COMMAND):
+                move.since_ms, move.source = self._since_ms, relay_name.encode()
+            move.cause, move.retry_at_ms, move.deadline_ms = cause, 0, 0
+            if self._store():
+                self._attempt_when_ready()
+
+    def _on_sessions_found(self) -> None:
+        self._since_ms, cause = self._worker.wall_ms, self._move.cause
+        # A transfer or another branch may have created the session, without telling both parties.
+        is_original = not any(
+            session.previous_relay or is_on_peer_loopback(call, session.relay_name)
+            for call, session in self.conversation.sessions
+        )
+        if not cause:
+            self._scheduler.finish(self)
+        elif cause != BY_COMMAND and is_original:  # only the control link was cut
+            self._cancel()
+        else:
+            self._attempt_when_ready()
+
+    def _cancel(self) -> None:
+        self._move.cause = b""
+        if self._store():
+            self._scheduler.finish(self)
+
+    def _attempt_when_ready(self) -> None:
+        move, now, conversation = self._move, self._worker.wall_ms, self.conversation
+        if not self._scheduler.settings.is_automatic and not move.is_commanded:
+            self._scheduler.pause(self, _QUERY_INTERVAL_MS)
+        elif not conversation.is_established:
+            self._scheduler.pause(self, _POLL_MS)
+        elif move.cause == SESSION_LOST and not move.deadline_ms:
+            move.deadline_ms = now + self._scheduler.settings.timeout_s * 1_000
+            if self._store():
+                self._attempt_when_ready()
+        elif 0 < move.deadline_ms <= now and not conversation.is_emergency:
+            self._end_call()
+        elif now < move.retry_at_ms:
+            self._scheduler.pause(self, min(move.retry_at_ms - now, _QUERY_INTERVAL_MS))
+        elif not self._is_ready():
+            self._has_turn = False
+            self._scheduler.pause(self, _POLL_MS)
+        elif not self._has_turn and (wait_ms := self._scheduler.reserve_turn(conversation)):
+            self._has_turn = True
+            self._scheduler.pause(self, wait_ms)
+        else:
+            self._start_attempt()
+
+    def _is_ready(self) -> bool:
+        """Return False while a party is disconnected or renegotiating, or no relay is up."""
+        now, conversation = self._worker.wall_ms, self.conversation
+        if now < self._reconnect_at_ms and any(map(self._is_disconnected, conversation.parties)):
+            return False
+        sessions = conversation.sessions
+        if self._move.moved_parties or all(session.offerer_tag and session.answerer_tag for _, session in sessions):
+            self._busy_until_ms = 0
+        elif not self._busy_until_ms:
+            is_urgent = self._move.cause != BY_COMMAND
+            self._busy_until_ms = now + (_PENDING_OFFER_WAIT_MS if is_urgent else _REINVITE_TIMEOUT_MS)
+        has_relays = all(choose_relay(self._media.relay_client, *each, self._move) for each in sessions)
+        return has_relays and now >= self._busy_until_ms
+
+    def _is_disconnected(self, party: Party) -> bool:
+        try:
+            return find_closed_flow(self._worker, route_to_party(self._worker, party).nat_address) is not None
+        except BadMessage:
+            return True
+
+    def _end_call(self) -> None:
+        self._move.ends_call = 1
+        if self._store():
+            call = self.conversation.calls[0]
+            self._worker.counters.add(CALLS_ENDED_WITHOUT_MEDIA, 1)
+            self._worker.log.warning("call ended because its media could not be moved", call_id=call.call_id)
+            self._bridges.end_call(self.key, EndReason.REINVITE_PING_TIMEOUT)
+            self._scheduler.finish(self)
+
+    # -- re-INVITEs -----------------------------------------------------------------------------------------------
+
+    def _start_attempt(self) -> None:
+        """Re-INVITE first the party that is most likely to fail, or whose answer changes most."""
+        conversation, self._offers = self.conversation, []
+        self._has_turn, self._busy_until_ms = False, 0
+        self._reconnect_at_ms = self._worker.wall_ms + _RECONNECT_INTERVAL_MS
+        for call in conversation.calls:
+            store_media_relay_sdp_origins(call)
+        ranks = [
+            (
+                self._is_disconnected(party),
+                self._move.failed_party == 1 << index,
+                b"a=ice-ufrag:" in conversation.sdp_from(party),
+                not (party.is_gateway() or party.is_local),
+                index,
+            )
+            for index, party in enumerate(conversation.parties)
+        ]
+        self._send_offer(max(ranks)[-1], self._on_offer_done, self._switch_session)
+
+    def _switch_session(self, call: Dialog) -> None:
+        session = load_media_session(call)
+        if session.relay_name and not session.previous_relay:
+            call.media_before_move = call.media_relay_state
+            relay_name = choose_relay(self._media.relay_client, call, session, self._move)
+            session.move_to_relay(relay_name or session.relay_name, self._worker.wall_ms)
+            session.relay_set_number = self._move.target_set.decode("ascii", "replace") or session.relay_set_number
+            call.media_relay_state = session.encode()
+
+    def _send_offer(
+        self,
+        index: int,
+        on_done: Callable[[int, int, MoveOffer], None],
+        change: Callable[[Dialog], None] | None = None,
+        passes_relays: bool = True,
+    ) -> None:
+        """Re-INVITE a party. `on_done` gets its index, and the `moved_parties` that apply if it rejects the offer."""
+        move, conversation, moved_before = self._move, self.conversation, self._move.moved_parties
+        is_possible = conversation.is_established
+        move.moved_parties |= 1 << index
+        move.reinviting_until_ms = self._worker.wall_ms + _REINVITE_TIMEOUT_MS if is_possible else 0
+        if not self._store(change):
+            return
+        if not is_possible:
+            self._scheduler.pause(self, _POLL_MS)
+            return
+
+        def on_result(offer: MoveOffer) -> None:
+            if self._reload():
+                on_done(index, moved_before, offer)
+
+        sender, recipient = conversation.parties[1 - index], conversation.parties[index]
+        sdp = conversation.sdp_from(sender) if passes_relays else conversation.sdp_after_relays(sender)
+        MoveOffer(self._bridges, sender, recipient, on_result).send(sdp, passes_relays)
+
+    def _on_offer_done(self, index: int, moved_before: int, offer: MoveOffer) -> None:
+        if not offer.is_accepted:
+            self._move.moved_parties = moved_before
+            self._on_offer_failed(index, offer)
+            return
+        self._offers.append(offer)
+        if len(self._offers) == 1 or (len(self._offers) < _MAX_OFFERS and offer.outdates(self._offers[-2])):
+            self._send_offer(1 - index, self._on_offer_done)
+            return
+        relay_name = next((session.relay_name for _, session in self.conversation.sessions), "")
+        for call in self.conversation.calls:
+            self._media.complete_move(call, relay_name)
+        for party in self.conversation.parties:
+            if party.is_local:  # restart the music on hold
+                self._bridges.uas_for_call_parking.continue_after_local_answer(party.dialog)
+        self._scheduler.finish(self)
+
+    def _on_offer_failed(self, index: int, offer: MoveOffer) -> None:
+        """Plan the next attempt. Meanwhile both parties use the old sessions, if those may still work."""
+        move, party = self._move, offer.recipient
+        is_glare = offer.status in GLARE_STATUSES and move.failures < _MAX_GLARE_RETRIES
+        is_temporary = is_glare or (offer.status == NOT_DELIVERED and self._is_disconnected(party))
+        delay_ms = _GLARE_BACKOFF_MS[party.is_caller] if is_glare else 0
+        if not is_temporary:
+            delay_ms = _RETRY_DELAYS_MS[min(move.failures, len(_RETRY_DELAYS_MS) - 1)]
+            self._report_failure(party, offer.status)
+        move.failures += delay_ms > 0
+        move.failed_party, move.retry_at_ms = 1 << index, self._worker.wall_ms + delay_ms
+        sessions = self.conversation.sessions
+        should_return = not is_temporary and move.cause != SESSION_LOST and move.moved_parties == 1 << (1 - index)
+        can_return = all(session.previous_relay and call.media_before_move for call, session in sessions)
+        if not can_return or (move.moved_parties and not should_return):
+            offer.roll_back()
+            self._end_attempt(False)
+            return
+        for call, session in sessions:
+            self._media.discard_session(call, session)
+        if should_return:
+            self._send_offer(1 - index, self._on_returned, _restore_session, move.cause == BY_COMMAND)
+        else:
+            self._end_attempt(not is_temporary, _restore_session)
+
+    def _report_failure(self, party: Party, status: int) -> None:
+        call = party.dialog
+        self._worker.counters.add(MEDIA_MOVE_FAILURES, 1)
+        self._worker.log.warning("cannot move media", call_id=call.call_id, party=party.address, status=status)
+        if status == STATUS_NO_SUCH_DIALOG:
+            reason, epoch = EndReason.REINVITE_PING_TIMEOUT, call.sharing_tag_epoch()
+            self._bridges.in_dialog_sender.on_ping_status(party.reference, reason, epoch, status)
+
+    def _on_returned(self, index: int, moved_before: int, offer: MoveOffer) -> None:
+        self._move.moved_parties = 0 if offer.is_accepted else moved_before
+        self._end_attempt(offer.is_accepted)
+
+    def _end_attempt(self, may_give_up: bool, change: Callable[[Dialog], None] | None = None) -> None:
+        self._move.reinviting_until_ms = 0
+        if may_give_up and self._move.cause == BY_COMMAND:
+            self._move.cause = b""
+        if self._store(change):
+            self._scheduler.pause(self, _POLL_MS)
+
+
+def _restore_session(call: Dialog) -> None:
+    call.media_relay_state, call.media_before_move = call.media_before_move or call.media_relay_state, b""

@@ -1,0 +1,118 @@
+"""Orders and paces one worker's moves, so that gateways, relays and new calls are not overwhelmed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import Final, NamedTuple
+
+from proxy.dialog.nat import host_of
+from proxy.dialog.view import DialogView
+from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media_moves.conversation import Conversation, leading_key
+from proxy.features.media_moves.move import MoveRun
+from proxy.limits.counters import MEDIA_CHECKS_POSTPONED
+from proxy.transaction.timers import TimerOwner
+
+_TICK_S: Final = 0.01
+_STEPS_PER_TICK: Final = 50
+_MAX_PENDING_RELAY_COMMANDS: Final = 16  # beyond that, only one step is taken per tick
+MAX_MOVES_PER_WORKER: Final = 20_000
+_STALLED_AFTER_S: Final = 200.0  # longer than the re-INVITEs of one attempt can take
+
+
+class MoveSettings(NamedTuple):
+    """The `[media]` settings for moves."""
+
+    is_automatic: bool
+    timeout_s: int
+    rate_per_gateway: int  # calls per second, for all workers together
+
+
+def encode_check_request(call: DialogView, since_ms: int) -> tuple[bytes, bytes]:
+    """Return the Call-ID whose worker checks a call, and the message for `MoveScheduler.on_check_request`.
+
+    `since_ms` is when the call's relay was last known to work.
+    """
+    key = leading_key(call)
+    return key.partition(b"\0")[0], b"%d %d %b" % (bool(call.emergency_mark), since_ms, key)
+
+
+class MoveScheduler(TimerOwner):
+    """The queue of conversations whose relays are to be asked, or whose moves are to continue."""
+
+    def __init__(
+        self, bridges: BridgeManager, media: MediaAnchor, settings: MoveSettings, count_workers: Callable[[], int]
+    ) -> None:
+        self.bridges, self.media, self.settings = bridges, media, settings
+        self._worker, self._count_workers = bridges.worker, count_workers
+        self._runs: dict[bytes, MoveRun] = {}
+        self._queue: list[tuple[float, bytes]] = []  # a heap of due times and keys
+        self._resumed_at: dict[bytes, float] = {}  # of the runs that await a response
+        self._repeated_requests: dict[bytes, bytes] = {}  # those that arrived during a run
+        self._next_turn_by_gateway: dict[bytes, float] = {}
+        self._is_timer_running = False
+
+    def on_check_request(self, message: bytes) -> None:
+        """Check a conversation's relays, and move it if necessary."""
+        is_emergency, since_ms, key = message.split(b" ", 2)
+        now = self._worker.now
+        if key in self._runs and now < self._resumed_at.get(key, now) + _STALLED_AFTER_S:
+            self._repeated_requests[key] = message
+        elif len(self._runs) >= MAX_MOVES_PER_WORKER and is_emergency == b"0":
+            self._worker.counters.add(MEDIA_CHECKS_POSTPONED, 1)
+        else:
+            self._runs[key] = MoveRun(self, key, int(since_ms))
+            self._enqueue(0.0 if is_emergency == b"1" else now, key)
+
+    def pause(self, run: MoveRun, delay_ms: int) -> None:
+        """Resume a run later."""
+        if self._runs.get(run.key) is run:
+            self._enqueue(self._worker.now + delay_ms / 1_000, run.key)
+
+    def finish(self, run: MoveRun) -> None:
+        """Forget a run."""
+        if self._runs.get(run.key) is not run:
+            return
+        del self._runs[run.key]
+        self._resumed_at.pop(run.key, None)
+        if not self._runs:
+            self._next_turn_by_gateway.clear()
+        if message := self._repeated_requests.pop(run.key, b""):
+            self.on_check_request(message)
+
+    def reserve_turn(self, conversation: Conversation) -> int:
+        """Return the milliseconds until a conversation's gateways may be re-INVITEd."""
+        now, turns = self._worker.now, self._next_turn_by_gateway
+        hosts = [host_of(party.address) for party in conversation.parties if party.is_gateway()]
+        if conversation.is_emergency or not hosts:
+            return 0
+        turn = max(now, *(turns.get(host, now) for host in hosts))
+        turns.update(dict.fromkeys(hosts, turn + self._count_workers() / self.settings.rate_per_gateway))
+        return int((turn - now) * 1_000)
+
+    def _enqueue(self, due_at: float, key: bytes) -> None:
+        self._resumed_at.pop(key, None)
+        heappush(self._queue, (due_at, key))
+        self._start_timer()
+
+    def _start_timer(self) -> None:
+        if self._queue and not self._is_timer_running:
+            self._is_timer_running = True
+            self._worker.transaction_layer.timers.start(self._worker.now, _TICK_S, self, 0)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Resume the runs that are due, as far as the relays keep up."""
+        self._is_timer_running = False
+        try:
+            for _ in range(_STEPS_PER_TICK):
+                if not self._queue or self._queue[0][0] > now:
+                    break
+                key = heappop(self._queue)[1]
+                self._resumed_at[key] = now
+                self._runs[key].resume()
+                if len(self.media.relay_client.pending_commands) >= _MAX_PENDING_RELAY_COMMANDS:
+                    break
+        finally:
+            self._start_timer()

@@ -1,0 +1,215 @@
+"""Moves to another media relay that meet an obstacle. test_endpoint_matrix.py moves each kind of call without one."""
+
+import shutil
+from functools import partial
+from itertools import count
+
+import orjson
+import pytest
+
+from loadtests.nodes.rtpengine import Rtpengine
+from proxy.dialog.call_detail import format_cdr
+from proxy.dialog.ended_call import build_call_history_entry
+from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
+from workers.settings.storage import DialogSettings
+
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("rtpengine"), reason="needs rtpengine"),
+    pytest.mark.usefixtures("unchecked_sdp"),
+]
+CAUSES = dict(zip(MOVE_REASONS, ("session_lost", "relay_unreachable", "relay_unreachable", "command"), strict=True))
+each_reason = pytest.mark.parametrize("reason", MOVE_REASONS)
+each_party = pytest.mark.parametrize("party", [0, 1], ids=["caller", "callee"])
+
+
+@pytest.fixture(scope="module")
+def relay(tmp_path_factory):
+    with Rtpengine(tmp_path_factory.mktemp("relay")) as running:
+        yield running
+
+
+@pytest.fixture
+def office(tmp_path, relay):
+    return Office(tmp_path, relay)
+
+
+def connect(office, callee="bob", status=200, kinds=("srtp", "rtp"), has_offer=True):
+    alice, bob = map(office.phone, ("alice", callee), kinds)
+    bob.call_status = status
+    return alice.dial(callee, has_offer), bob.call
+
+
+def finish(office, call):
+    """Hang up unless the call has ended, check that the relay is freed, and return the CDR."""
+    call.is_ended or call.hang_up()
+    office.unreachable_relays.clear()
+    office.wait(4)
+    assert not office.relay.active_call_ids()
+    return orjson.loads(format_cdr(*office.ended_calls.values(), ()))
+
+
+def count_invites(*calls):
+    return sum(item.is_request and item.method == "INVITE" for call in calls for item in call.sip.received)
+
+
+@each_reason
+def test_move_costs_two_reinvites_and_is_marked(office, reason):
+    calls = connect(office)
+    office.wait(5), office.start_move(reason), office.wait(5)
+    assert count_invites(*calls) == 3
+    cdr = finish(office, calls[0])
+    (move,) = cdr["media"]["moves"]
+    assert (move["cause"], round(cdr["duration"])) == (CAUSES[reason], 10)
+    assert move["seconds"] == cdr["media"]["seconds_without_relay"] < 1.5
+    assert (move["seconds"] == 0) == (reason == "command")
+    (ended,) = office.ended_calls.values()
+    assert f"media moved to {move['to']}".encode() in build_call_history_entry(ended.record()).details
+
+
+@each_reason
+@each_party
+def test_held_call_stays_on_hold(office, reason, party):
+    calls = connect(office)
+    calls[party].hold(), office.start_move(reason), office.wait(2)
+    assert "a=sendonly" in calls[1 - party].remote
+    assert "a=recvonly" in calls[party].remote
+    calls[party].hold(False)
+    office.assert_connected(*calls)
+
+
+@each_reason
+@pytest.mark.parametrize(("status", "has_offer"), [(180, True), (183, True), (183, False)])
+@pytest.mark.parametrize("ringing_s", [0, 70])
+def test_ringing_call_moves_when_it_is_answered(office, reason, status, has_offer, ringing_s):
+    calls = connect(office, status=status, kinds=("webrtc", "srtp"), has_offer=has_offer)
+    office.expected_warnings.add("media relay returned an error")
+    office.start_move(reason), office.wait(ringing_s), calls[1].respond(200), office.wait(2)
+    office.assert_connected(*calls)
+    assert finish(office, calls[0])["media"].get("seconds_without_relay", 0) < 2
+
+
+@each_reason
+def test_parked_call_can_be_retrieved(office, reason):
+    alice, bob = connect(office)
+    bob.transfer("701"), office.wait(3), office.start_move(reason), office.wait(2)
+    assert all(call.media_summary for call in office.dialogs())
+    office.assert_connected(alice, office.phone("carol", "rtp").dial("701"))
+
+
+@each_reason
+@pytest.mark.parametrize("status", [200, 486])
+@pytest.mark.parametrize("is_during_transfer", [False, True])
+def test_transfer(office, reason, status, is_during_transfer):
+    (alice, bob), carol = connect(office), office.phone("carol", "rtp")
+    carol.call_status = 180
+    office.expected_warnings.add("media relay returned an error")
+    steps = [lambda: office.start_move(reason), lambda: bob.transfer("carol")]
+    for step in steps[:: -1 if is_during_transfer else 1]:
+        step(), office.wait(2)
+    carol.call.respond(status), office.wait(3)
+    office.assert_connected(alice, carol.call if status == 200 else bob)
+
+
+def test_recording_continues_in_a_second_file(office):
+    office.anchor_options = {"record": True}
+    calls = connect(office)
+    office.start_move("restart"), office.wait(1)
+    assert len(finish(office, calls[0])["media"]["recording"].split()) == 2
+
+
+@each_reason
+def test_changed_answers(office, reason):
+    calls = connect(office)
+    for call in calls:
+        call.port += 100
+    office.start_move(reason), office.wait(2)
+    office.assert_connected(*calls)
+
+
+@each_reason
+@each_party
+@pytest.mark.parametrize("retries_itself", [False, True])
+def test_glare(office, reason, party, retries_itself):
+    calls = connect(office)
+    call = calls[party]
+    call.endpoint.reinvite_status = 100
+    office.start_move(reason), office.wait(2), call.hold(False)
+    assert call.sip.received[-1].status == 491
+    call.endpoint.reinvite_status = 200
+    call.respond(491), retries_itself and call.hold(False), office.wait(3)
+    office.assert_connected(*calls)
+    assert len(finish(office, call)["media"]["moves"]) == 1
+
+
+@pytest.mark.parametrize("reason", ["cut link", "command"])
+@each_party
+def test_rejected_move_leaves_a_working_call_alone(office, reason, party):
+    calls, sessions = connect(office), office.relay.active_call_ids()
+    office.expected_warnings.add("cannot move media")
+    calls[party].endpoint.reinvite_status = 488
+    office.start_move(reason), office.wait(90)
+    assert office.relay.active_call_ids() == sessions
+    assert count_invites(calls[1 - party]) <= 3
+    office.assert_connected(*calls)
+    office.unreachable_relays.clear(), office.wait(3)
+    assert "seconds_without_relay" not in finish(office, calls[0])["media"]
+
+
+@each_party
+@pytest.mark.parametrize("callee", ["bob", "112"])
+def test_lost_call_that_cannot_move_is_billed_up_to_the_loss(office, party, callee):
+    calls = connect(office, callee)
+    calls[party].endpoint.reinvite_status = 488
+    office.wait(10), office.start_move("restart"), office.wait(59)
+    assert not any(call.is_ended for call in calls)
+    office.wait(3)
+    assert {call.is_ended for call in calls} == {callee != "112"}
+    cdr = finish(office, calls[0])
+    assert 60 <= cdr["media"]["seconds_without_relay"] <= 62
+    assert (round(cdr["duration"]), cdr.get("cause") == "media_lost") == (
+        (72, False) if callee == "112" else (10, True)
+    )
+
+
+@pytest.mark.parametrize("reason", ["crash", "cut link"])
+def test_call_waits_for_the_only_relay(office, reason):
+    calls = connect(office)
+    office.start_move(reason), office.unreachable_relays.update(RELAY_NAMES), office.wait(90)
+    office.expected_warnings.add("cannot move media")
+    office.unreachable_relays.clear(), office.wait(3)
+    office.assert_connected(*calls)
+    assert (finish(office, calls[0])["media"].get("seconds_without_relay", 0) > 90) == (reason == "crash")
+
+
+def test_without_automatic_moves_silence_is_marked_and_the_cdr_is_prompt(office):
+    office.moves.settings = office.moves.settings._replace(is_automatic=False)
+    calls = connect(office)
+    office.start_move("crash"), office.wait(70), calls[0].hang_up(), office.wait(DialogSettings().delete_delay + 1)
+    assert count_invites(*calls) == 1
+    assert not office.dialogs()
+    assert round(finish(office, calls[0])["media"]["seconds_without_relay"]) == 70
+
+
+@pytest.mark.parametrize("reason", ["restart", "command"])
+@pytest.mark.parametrize("fault", ["restart", "crash", "worker", "caller BYE", "callee BYE"])
+def test_second_fault_before_each_message_of_a_move(tmp_path, relay, reason, fault):
+    for position in count():
+        (directory := tmp_path / str(position)).mkdir()
+        office = Office(directory, relay, is_b2bua=position % 2 == 1)
+        calls, messages = connect(office), count()
+        office.expected_warnings.add("media relay returned an error")
+        faults = {"worker": office.restart_worker, "caller BYE": calls[0].hang_up, "callee BYE": calls[1].hang_up}
+        inject = faults.get(fault, partial(office.start_move, fault))
+        office.start_move(reason)
+        office.before_delivery = lambda: next(messages) == position and inject()  # noqa: B023
+        office.run(0.1)
+        office.before_delivery = lambda: None
+        office.wait(4)
+        if next(messages) <= position:
+            break
+        if fault.endswith("BYE"):
+            assert all(call.is_ended for call in calls)
+        else:
+            office.assert_connected(*calls)
+        finish(office, calls[0])
+    assert position >= 10
