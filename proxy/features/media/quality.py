@@ -37,7 +37,7 @@ def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> CallQualityStatsD
         stats: CallQualityStatsDict = {"packets": 0}
         for stream in _rtp_streams(party):
             stats["packets"] += int(stream[b"stats"][b"packets"])
-            report = reports.get(b"%d" % stream.get(b"SSRC", 0))
+            report = reports.get(b"%d" % _main_ssrc(stream))
             if report:
                 stats |= _rtcp_averages(report)
         if party_name not in by_party or by_party[party_name]["packets"] < stats["packets"]:
@@ -51,6 +51,12 @@ def _rtp_streams(party: Any) -> Iterator[Any]:
         for stream in media.get(b"streams", ()):
             if b"RTP" in stream.get(b"flags", ()):
                 yield stream
+
+
+def _main_ssrc(stream: Any) -> int:
+    """Return the SSRC that a party sent. rtpengine 12.5 lists them all, and the one with the most packets counts."""
+    sources = stream.get(b"ingress SSRCs") or [stream]
+    return int(max(sources, key=lambda source: source.get(b"packets", 0)).get(b"SSRC", 0))
 
 
 def _rtcp_averages(report: Any) -> CallQualityStatsDict:
