@@ -24,10 +24,15 @@ class Rtpengine:
     """Context manager that starts and stops an rtpengine media relay."""
 
     def __init__(
-        self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None, options: tuple[str, ...] = ()
+        self,
+        directory: Path,
+        host: str = HOST,
+        networks: dict[str, str] | None = None,
+        options: tuple[str, ...] = (),
+        port: int = 0,
     ) -> None:
         self.options = options
-        self.host, self.port = host, find_free_port()
+        self.host, self.port = host, port or find_free_port()
         interface_specs = (f"{name}/{address}" for name, address in (networks or {}).items())
         self.interfaces = list(interface_specs) or [host]
         self.recordings_dir = directory / "recordings"
@@ -46,6 +51,11 @@ class Rtpengine:
         return self.log_path.read_text(errors="replace")[-6000:]
 
     def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def start(self) -> None:
+        """Start the relay and wait until it responds."""
         command = [
             *("rtpengine", "--config-file=none", "--table=-1", "--foreground", "--log-stderr"),
             *(f"--interface={interface}" for interface in self.interfaces),
@@ -57,7 +67,6 @@ class Rtpengine:
         with self.log_path.open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
         assert wait_until(lambda: self.ng_command("ping", 0.1) is not None, 20), self.log_tail
-        return self
 
     def __exit__(self, *_: object) -> None:
         assert self.process is not None

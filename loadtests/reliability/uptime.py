@@ -64,8 +64,8 @@ async def ported_number(number):
 class _ExtendedPair(ActiveStandbyPair):
     """The provider's pair with reference cycles, a task and STIR/SHAKEN."""
 
-    def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
-        super().__init__(network, directory, uses_keepalived)
+    def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool, relays: str) -> None:
+        super().__init__(network, directory, uses_keepalived, relays)
         self._cleanup = ExitStack()
 
     def configure(self) -> None:
@@ -122,5 +122,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 
 if __name__ == "__main__":
-    parser = build_option_parser(__doc__, minutes=60.0, rate=(6.0, "calls per second"), faults="", seed=1)
+    parser = build_option_parser(
+        __doc__, minutes=60.0, rate=(6.0, "calls per second"), faults="", relays="shared", seed=1
+    )
     sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

@@ -93,6 +93,33 @@ def _run_softphone(pipe: Connection, *arguments: Any) -> None:
     Softphone(*arguments).serve(pipe)
 
 
+def start_softphone(stack: ExitStack, *arguments: object) -> Callable[..., Any]:
+    """Run a `Softphone` in a new process, and return a function that calls its methods by name."""
+    pipe, child_end = multiprocessing.Pipe()
+    process = multiprocessing.get_context("fork").Process(target=_run_softphone, args=(child_end, *arguments))
+    process.start()
+    child_end.close()
+    stack.callback(process.join)
+    stack.callback(process.kill)
+
+    def invoke(name: str, *arguments: object) -> Any:
+        pipe.send((name, arguments))
+        if isinstance(result := pipe.recv(), Exception):
+            raise result
+        return result
+
+    return invoke
+
+
+def open_web_client(browser: Chromium, kind: str, account: tuple[str, str, str], tone_hz: int) -> Callable[..., Any]:
+    """Open a client with its server, URI and password, and return a function that calls its methods by name."""
+    evaluate = partial(browser.evaluate, browser.open_tab(CLIENTS_DIR / "index.html"))
+    for script in (Path(__file__).with_name("instruments.js"), CLIENTS_DIR / "clients.js"):
+        evaluate(script.read_text())
+    evaluate(f"var toneHz = {tone_hz}, client = new clientClasses.{kind}(...{json.dumps(account)})")
+    return lambda name, *arguments: evaluate(f"client.{name}(...{json.dumps(arguments)})")
+
+
 class Office:
     """The servers and all clients, in a private network namespace. `stack` stops them."""
 
@@ -174,28 +201,9 @@ class Office:
         return self.clients[kind, user]
 
     def _open_web_client(self, kind: str, user: str, tone_hz: int) -> Callable[..., Any]:
-        evaluate = partial(self.chromium.evaluate, self.chromium.open_tab(CLIENTS_DIR / "index.html"))
-        for script in (Path(__file__).with_name("instruments.js"), CLIENTS_DIR / "clients.js"):
-            evaluate(script.read_text())
-        account = json.dumps([f"wss://{SERVER}/", self._uris[user], PASSWORD])
-        evaluate(f"var toneHz = {tone_hz}, client = new clientClasses.{kind}(...{account})")
-        return lambda name, *arguments: evaluate(f"client.{name}(...{json.dumps(arguments)})")
+        return open_web_client(self.chromium, kind, (f"wss://{SERVER}/", self._uris[user], PASSWORD), tone_hz)
 
     def _start_softphone(self, kind: str, user: str, tone_hz: int) -> Callable[..., Any]:
         host = _GATEWAY_HOSTS.get(user, f"192.0.2.{100 + len(self.clients)}")
         password, log = "" if user in _GATEWAY_HOSTS else PASSWORD, self.directory / f"{user}.log"
-        pipe, child_end = multiprocessing.Pipe()
-        arguments = (SERVER, self._uris[user], password, host, tone_hz, kind == "pjsip_srtp", log)
-        process = multiprocessing.get_context("fork").Process(target=_run_softphone, args=(child_end, *arguments))
-        process.start()
-        child_end.close()
-        self.stack.callback(process.join)
-        self.stack.callback(process.kill)
-
-        def invoke(name: str, *arguments: object) -> Any:
-            pipe.send((name, arguments))
-            if isinstance(result := pipe.recv(), Exception):
-                raise result
-            return result
-
-        return invoke
+        return start_softphone(self.stack, SERVER, self._uris[user], password, host, tone_hz, kind == "pjsip_srtp", log)

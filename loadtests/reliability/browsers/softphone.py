@@ -58,7 +58,7 @@ class Softphone(pjsua2.Account):
     def __init__(
         self, server: str, uri: str, password: str, host: str, tone_hz: int, uses_srtp: bool, log: Path
     ) -> None:
-        self.endpoint, self.recording = _start_endpoint(host, log), log.with_suffix(".wav")
+        self.endpoint, self.recording = _start_endpoint(host, log, "transport=tls" in server), log.with_suffix(".wav")
         super().__init__()
         self.calls: list[_Call] = []
         self.old_calls: list[_Call] = []  # PJSIP may still call their methods
@@ -149,7 +149,7 @@ class Softphone(pjsua2.Account):
         return []
 
 
-def _start_endpoint(host: str, log: Path) -> Any:
+def _start_endpoint(host: str, log: Path, uses_tls: bool) -> Any:
     endpoint, config, transport = pjsua2.Endpoint(), pjsua2.EpConfig(), pjsua2.TransportConfig()
     config.uaConfig.threadCnt = config.logConfig.consoleLevel = config.medConfig.ecTailLen = 0
     config.uaConfig.mainThreadOnly = config.medConfig.noVad = True
@@ -158,7 +158,7 @@ def _start_endpoint(host: str, log: Path) -> Any:
     transport.boundAddress, transport.port = host, 5060
     endpoint.libCreate()
     endpoint.libInit(config)
-    endpoint.transportCreate(pjsua2.PJSIP_TRANSPORT_UDP, transport)
+    endpoint.transportCreate(pjsua2.PJSIP_TRANSPORT_TLS if uses_tls else pjsua2.PJSIP_TRANSPORT_UDP, transport)
     endpoint.libStart()
     endpoint.audDevManager().setNullDev()
     for codec in endpoint.codecEnum2():

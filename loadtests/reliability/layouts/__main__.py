@@ -4,7 +4,8 @@
 
 The nodes run in network namespaces (requires root), with the configuration on each layout's page of the manual and the
 policy of docs/provider.md. Each scenario runs with each party at each site or node: without a fault, across each fault
-of the layout, and after its repair. What the parties saw must agree with the CDRs.
+of the layout, and after its repair. What the parties saw must agree with the CDRs, and they must hear each other
+through the nodes' rtpengines. The report has the longest silence of a plain call for each fault.
 
 Exit status: 1 if a case fails, 77 if namespaces are not permitted.
 """
@@ -29,7 +30,12 @@ def _run_layout(name: str, options: argparse.Namespace, directory: Path) -> Load
         matrix = Matrix(deployment, options)
         deployment.spawn(matrix.run())
         deployment.run_until(lambda: matrix.is_done)
-        return {"cases": len(matrix.cases), "problems": list(matrix.list_problems())}
+        silence_s = {
+            fault: round(max(case.silence_s for case in cases), 1)
+            for fault, cases in matrix.established_calls.items()
+            if cases
+        }
+        return {"cases": len(matrix.cases), "silence_s": silence_s, "problems": list(matrix.list_problems())}
 
 
 def _run_layouts(options: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:

@@ -8,11 +8,13 @@ from typing import Any, Final, NamedTuple
 from loadtests.reliability.layouts.deployment import PHONE_IPS, Deployment, Failure, Sleep, expect
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger.agent import DOMAIN, Leg, ResponseHandler
+from loadtests.reliability.ledger.audio import count_silence_s
 from loadtests.reliability.ledger.audit import Cdr
 from loadtests.reliability.ledger.traffic import CARRIERS, MOBILE_PREFIX, SUBSCRIBER_PREFIX
 
 REPLICATION_S: Final = 1.0  # counts are exchanged five times a second
 _FAULT_TIMEOUT_S: Final = 400.0
+_AUDIO_TIMEOUT_S: Final = 3.0
 _DURATION_TOLERANCE_S: Final = 3.0
 
 
@@ -32,6 +34,7 @@ class Case:
         self.numbers: list[str] = []
         self.phones: list[Party] = []
         self.problems: list[str] = []
+        self.silence_s = 0.0  # of its worst call
         self._bills: list[Bill] = []
 
     async def checkpoint(self) -> None:
@@ -113,13 +116,26 @@ class Case:
         await self.request("REFER", lambda handler: leg.agent.send_request(leg, "REFER", handler, header), 202)
 
     async def talk(self, one: Leg, other: Leg) -> None:
-        """Check that two legs are connected: a re-INVITE passes in each direction, and so does the first leg's BYE."""
+        """Check that two legs are connected: RTP and a re-INVITE pass both ways, and so does the first leg's BYE."""
         await expect("both legs to be up", lambda: one.is_up and other.is_up)
         await Sleep(2)
+        await self._listen(one, other)  # first, because a re-INVITE would repair the media
         await self._hold(one, other)
         await self._hold(other, one)
+        await self._listen(one, other)
         one.agent.hang_up(one)
         await expect("the BYE to pass", lambda: one.bye_status == 200 and other.end_cause == "BYE")
+
+    async def _listen(self, one: Leg, other: Leg) -> None:
+        """Check that two legs with RTP hear each other, and count their silence since both were up."""
+        first, second, now = one.audio, other.audio, self.deployment.scheduler.now
+        if first is not None and second is not None:
+            await expect(
+                "two-way audio", lambda: first.hears(second, now) and second.hears(first, now), _AUDIO_TIMEOUT_S
+            )
+            heard_at = min(stream.reception.periods[-1][1] for stream in (first, second))
+            period = max(one.final_response_at, other.final_response_at), heard_at
+            self.silence_s = max(self.silence_s, count_silence_s([first.reception, second.reception], period))
 
     async def _hold(self, sender: Leg, receiver: Leg) -> None:
         before = receiver.received_reinvite_count

@@ -51,6 +51,10 @@ class Layout:
     def sip_ip_of(self, node: int) -> str:
         return self.sip_ips[self.place_of(node)]
 
+    def site_of(self, node: int) -> list[int]:
+        """Return the nodes that have the same SIP address as a node, including itself."""
+        return [peer for peer in self.nodes if self.sip_ip_of(peer) == self.sip_ip_of(node)]
+
     def build_settings(self, node: int, directory: Path, database_url: str) -> Settings:
         """Return the provider tutorial's settings with those of the layout's page, adapted to a node."""
         service, page = (tomllib.loads(setup.read_code_blocks("toml", name)[0]) for name in ("provider.md", self.page))
@@ -78,7 +82,7 @@ class Layout:
             cluster |= {"id": self.place_of(node) + 1, "tags": {"vip": {"address": self.sip_ip_of(node)}}}
 
 
-_PAIR_FAULTS: Final = ("power cut", "shutdown", "blackout")
+_PAIR_FAULTS: Final = ("power cut", "shutdown", "blackout", "relay restart", "relay crash", "relay control cut")
 LAYOUTS: Final = {
     layout.name: layout
     for layout in (

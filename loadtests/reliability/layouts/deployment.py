@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
+from loadtests.nodes.node_relay import NodeRelay
 from loadtests.reliability.layouts.definitions import Layout
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import audit, setup
@@ -54,6 +55,7 @@ class Deployment(ABC):
         self.serving = [nodes[0] for nodes in layout.places]  # by place: the node that gets its datagrams
         self.parties: dict[Address, Party] = {}
         self.gateways: dict[str, Party] = {}
+        self.relays: dict[int, NodeRelay] = {}  # by node; only with real processes
         self.serials = count(1)
         self.events: list[tuple[str, bytes]] = []  # a description and the datagram, which is empty for other events
 
@@ -112,6 +114,10 @@ class Deployment(ABC):
 
     def set_database(self, is_up: bool) -> None:
         """Kill or start the shared database; this needs real processes."""
+        raise NotImplementedError
+
+    async def start_relay(self, node: int) -> None:
+        """Start a node's rtpengine unless it is running; this needs real processes."""
         raise NotImplementedError
 
     async def call_api(self, node: int, method: str, path: str, body: object = None) -> int:

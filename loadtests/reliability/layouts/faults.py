@@ -38,6 +38,8 @@ async def _fail_node(deployment: Deployment, is_clean: bool) -> AsyncIterator[No
     yield
     if not layout.is_cold:
         await deployment.start_all([node])
+    elif deployment.relays:
+        await deployment.start_relay(node)
     if layout.is_anycast:
         deployment.route(place, node)
 
@@ -88,10 +90,37 @@ def _survives_without_database(_layout: Layout, state: str, _places: Sequence[in
     return state not in ("outage", "user", "push")  # in write-through mode, a REGISTER gets 503
 
 
+@asynccontextmanager
+async def _fail_relay(deployment: Deployment, restarts: bool) -> AsyncIterator[None]:
+    node = deployment.serving[-1]
+    deployment.relays[node].kill()
+    if restarts:
+        await deployment.start_relay(node)
+    await Sleep(_TAKEOVER_S)
+    yield
+    await deployment.start_relay(node)
+
+
+@asynccontextmanager
+async def _cut_relay_control(deployment: Deployment) -> AsyncIterator[None]:
+    relay = deployment.relays[deployment.serving[-1]]
+    relay.set_control_link(False)
+    await Sleep(_TAKEOVER_S)
+    yield
+    relay.set_control_link(True)
+
+
+def _has_media(_layout: Layout, state: str, _places: Sequence[int]) -> bool:
+    return state in ("call", "call setup", "push")
+
+
 FAULTS: Final = {
     "power cut": Fault(partial(_fail_node, is_clean=False), _survives_failover),
     "shutdown": Fault(partial(_fail_node, is_clean=True), _survives_failover),
     "blackout": Fault(_black_out, _survives_blackout),
     "site link": Fault(_separate_sites, _survives_separation),
     "database outage": Fault(_fail_database_and_node, _survives_without_database, needs_real_processes=True),
+    "relay restart": Fault(partial(_fail_relay, restarts=True), _has_media, needs_real_processes=True),
+    "relay crash": Fault(partial(_fail_relay, restarts=False), _has_media, needs_real_processes=True),
+    "relay control cut": Fault(_cut_relay_control, _has_media, needs_real_processes=True),
 }

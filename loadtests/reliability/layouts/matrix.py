@@ -33,6 +33,7 @@ class Matrix:
         self._deployment, self._options = deployment, options
         self._scenarios = {name: SCENARIOS[name] for name in options.scenarios if self._can_run(SCENARIOS[name])}
         self.cases: list[Case] = []
+        self.established_calls: dict[str, list[Case]] = {}  # by fault: the cases that only talk across it
         self.is_done = False
 
     def _can_run(self, item: Scenario | Fault) -> bool:
@@ -53,6 +54,7 @@ class Matrix:
 
     async def _run_across(self, name: str, fault: Fault) -> None:
         wave = await self._start_wave(f"across the {name}", fault)
+        self.established_calls[name] = [case for case, scenario in wave.items() if scenario is SCENARIOS["call"]]
         await expect("the checkpoints", lambda: all(x.is_at_checkpoint or x.is_done for x in wave), _WAVE_TIMEOUT_S)
         await Sleep(REPLICATION_S)
         self._deployment.trace(f"* {name}")

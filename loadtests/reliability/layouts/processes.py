@@ -9,13 +9,14 @@ import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, node_static_address
 from loadtests.nodes.api_client import ApiClient, build_control_section_toml
+from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.layouts.definitions import Layout, build_policy, format_toml, merge_settings
@@ -23,6 +24,7 @@ from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S,
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
+from loadtests.reliability.ledger.audio import AudioStreams
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE
 from workers.clusterer.keys import generate_key_pair
@@ -30,6 +32,7 @@ from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
 
 _USERS_OF_QUICK_RUN: Final = 900
+_PACKET_INTERVAL_S: Final = 0.2
 _API_PORT: Final = 8888
 _FIRST_ROUTING_TABLE: Final = 100  # one per place, from which its parties' datagrams are routed
 _SMALL_TABLES: Final = {"location": {"capacity": 10_000}, "dialog": {"capacity": 2_000}, "workers": {"udp": 2}}
@@ -47,7 +50,7 @@ class _Node(Sipherd):
 
 
 class ProcessDeployment(Deployment):
-    """Real nodes, with SQLite for a node's own database and MariaDB for a shared one. `stack` releases them."""
+    """Real nodes with an rtpengine each, and with SQLite or a shared MariaDB. `stack` releases them."""
 
     has_real_processes = True
 
@@ -64,6 +67,11 @@ class ProcessDeployment(Deployment):
         self._start_by_node: dict[int, Future[None]] = {}  # of the running nodes
         shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
         self.nodes = {number: _Node(self.network, directory / str(number), number) for number in layout.nodes}
+        self._audio = stack.enter_context(closing(AudioStreams(self.scheduler, _PACKET_INTERVAL_S)))
+        for number, host in enumerate(layout.node_ips, 1):
+            self.relays[number] = NodeRelay(self.network, number, self.nodes[number].directory, host, host)
+            stack.callback(self.relays[number].kill)
+            self.relays[number].start()
         for number, node in self.nodes.items():
             stack.callback(node.kill_all_processes)
             self._configure(number, shared_url or f"sqlite:///{node.runtime_dir}/sipherd.db")
@@ -98,10 +106,11 @@ class ProcessDeployment(Deployment):
     def _configure(self, number: int, database_url: str) -> None:
         node, push = self.nodes[number], {"push": {"url": self._push_service.url}}
         settings = merge_settings(self.layout.build_settings(number, node.directory, database_url), _SMALL_TABLES, push)
+        settings["media"] = {"rtpengine": [self.relays[peer].address for peer in self.layout.site_of(number)]}
         if "cluster" in settings:
             settings["cluster"]["peer_keys"] = {x: peer.public_key for x, peer in self.nodes.items() if x != number}
         node.config_path.write_text(format_toml(settings) + build_control_section_toml(_API_PORT))
-        (node.directory / "routing.py").write_text(build_policy())
+        (node.directory / "routing.py").write_text(setup.add_anchoring(build_policy()))
         if number == 1 or not self.layout.has_shared_database:
             create_tables(database_url)
             setup.add_users(database_url, self._user_count)
@@ -119,6 +128,7 @@ class ProcessDeployment(Deployment):
 
     def add_party(self, role: str, user: str, address: Address, place: int) -> Party:
         party = super().add_party(role, user, address, place)
+        party.audio_streams = self._audio
         sock = self._sockets[party] = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, place + 1)
         sock.bind(address)
@@ -149,6 +159,7 @@ class ProcessDeployment(Deployment):
 
     def _wait_until_serving(self, node: int) -> None:
         """Block until a node is healthy and has its REST API. In the main thread, this would stall the parties."""
+        self.relays[node].start()
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             time.sleep(0.3)
@@ -164,6 +175,7 @@ class ProcessDeployment(Deployment):
 
     def power_off(self, node: int) -> None:
         del self._start_by_node[node]
+        self.relays[node].kill()
         self.nodes[node].suspend_all_processes()
         self.nodes[node].kill_all_processes()
 
@@ -185,6 +197,11 @@ class ProcessDeployment(Deployment):
             self._database.resume_or_restart()
         else:
             self._database.signal(signal.SIGKILL)
+
+    async def start_relay(self, node: int) -> None:
+        future = self._threads.submit(self.relays[node].start)
+        await expect(f"the relay of node {node} to start", future.done, 60)
+        future.result()
 
     async def call_api(self, node: int, method: str, path: str, body: object = None) -> int:
         def send() -> int:

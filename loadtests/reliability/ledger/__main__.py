@@ -5,12 +5,14 @@ the nodes' CDRs with what the parties observed.
 
 Two real servers run the set-up of docs/provider.md in network namespaces (requires root). Phones
 and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden and transferred
-calls. At the end, what they saw is compared with both nodes' CDRs, dialogs and call counts.
+calls, and send RTP through an rtpengine on each node. At the end, what they saw is compared with both
+nodes' CDRs, dialogs and call counts. A call may be silent only just after the loss of a relay.
 
 Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), pause
 (all processes stop for two seconds), restart (without a failover), reload (many in a row), drain
-(graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain) and
-spool (unwritable CDR file). A call may fail only in a split brain, or if it changed in the last
+(graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain),
+spool (unwritable CDR file), relay-restart, relay-crash and relay-cut (only its control link fails).
+A call may fail only in a split brain, or if it changed in the last
 moment before its node was cut off. The report lists those calls as "excused": they do not fail the
 test.
 
@@ -21,26 +23,25 @@ from __future__ import annotations
 
 import argparse
 import random
-import selectors
-import socket
 import sys
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger import audit, setup
-from loadtests.reliability.ledger.agent import UserAgent, describe_message
+from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
-from loadtests.reliability.ledger.scheduler import Scheduler
-from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
+from loadtests.reliability.ledger.traffic import Call
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
-_DEFAULT_FAULTS: Final = "calm,move,workers,pause,restart,reload,kill,isolate,drain,spool,wipe,split"
+_DEFAULT_FAULTS: Final = (
+    "calm,move,workers,pause,restart,reload,kill,isolate,drain,spool,wipe,split,relay-restart,relay-crash,relay-cut"
+)
 INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], None]]] = {
     "calm": ActiveStandbyPair.run_without_fault,
     "move": ActiveStandbyPair.inject_virtual_ip_move,
@@ -54,72 +55,17 @@ INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], Non
     "wipe": ActiveStandbyPair.inject_disk_wipe,
     "isolate": ActiveStandbyPair.inject_node_isolation,
     "split": ActiveStandbyPair.inject_split_brain,
+    "relay-restart": ActiveStandbyPair.inject_relay_restart,
+    "relay-crash": ActiveStandbyPair.inject_relay_crash,
+    "relay-cut": ActiveStandbyPair.inject_relay_control_cut,
 }
 _MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
-_PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
+_PACKET_INTERVAL_S: Final = 0.1
+_MEDIA_RECOVERY_S: Final = 5.0  # includes one repetition of a re-INVITE after glare
 _CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
-_MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
 _PHONE_NUMBERS_PER_CALL: Final = 3
 # added to a call's planned duration, to estimate the number of users
 _MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
-
-
-class UserAgentEventLoop:
-    """Connects the test's simulated user agents to real sockets and to the real clock."""
-
-    def __init__(self, seed: int) -> None:
-        self.scheduler = Scheduler()
-        self.scheduler.now = time.monotonic()
-        self._selector = selectors.DefaultSelector()
-        self._sockets: dict[UserAgent, socket.socket] = {}
-        self.simulated_agents_and_calls = SimulatedTraffic(self.scheduler, self._send, seed)
-        # by call: the time and a summary of each message
-        self.message_log_by_call: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
-        for agent in self.simulated_agents_and_calls.agents.values():
-            self._open_socket(agent)
-        self.simulated_agents_and_calls.on_new_agent = self._open_socket
-
-    def run_until(self, is_done: Callable[[], bool]) -> None:
-        """Exchange messages until a condition holds, which is checked twice a second."""
-        while not is_done():
-            next_check_at = time.monotonic() + 0.5
-            while (now := time.monotonic()) < next_check_at:
-                ready = self._selector.select(min(self.scheduler.next_due_time, next_check_at) - now)
-                self.scheduler.run_until(time.monotonic())
-                for key, _ in ready:
-                    self._receive(key.data)
-
-    def close(self) -> None:
-        """Close all sockets."""
-        for agent in list(self._sockets):
-            self._close_socket(agent)
-        self._selector.close()
-
-    def _open_socket(self, agent: UserAgent) -> None:
-        sock = self._sockets[agent] = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        sock.bind(agent.address)
-        self._selector.register(sock, selectors.EVENT_READ, agent)
-        if agent.role == "phone":
-            self.scheduler.call_later(_PHONE_SOCKET_LIFETIME_S, self._close_socket, agent)
-
-    def _close_socket(self, agent: UserAgent) -> None:
-        with self._sockets.pop(agent) as sock:
-            self._selector.unregister(sock)
-
-    def _send(self, agent: UserAgent, data: bytes) -> None:
-        self._record_message(agent, "sends", data)
-        with suppress(OSError, KeyError):  # no node has the address, or the phone is gone
-            self._sockets[agent].sendto(data, (VIRTUAL_IP, 5060))
-
-    def _receive(self, agent: UserAgent) -> None:
-        with suppress(BlockingIOError, KeyError):
-            data = self._sockets[agent].recv(65_535)
-            self._record_message(agent, "gets", data)
-            agent.receive(data)
-
-    def _record_message(self, agent: UserAgent, verb: str, data: bytes) -> None:
-        call = self.simulated_agents_and_calls.find_call_of_message(agent, data)
-        self.message_log_by_call[call].append((self.scheduler.now, describe_message(agent, verb, data)))
 
 
 def _find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
@@ -152,7 +98,8 @@ def _audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.
         return any(call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods)
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    return audit.audit_traffic(network.simulated_agents_and_calls, files, was_unreplicated, was_in_split_brain)
+    recoveries = [(lost_at, lost_at + _MEDIA_RECOVERY_S) for lost_at in pair.relay_loss_times]
+    return audit.audit_traffic(network.traffic, files, was_unreplicated, was_in_split_brain, recoveries)
 
 
 def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) -> None:
@@ -171,11 +118,11 @@ def place_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argp
 
     def place_call() -> None:
         if not faults.done():
-            network.simulated_agents_and_calls.start_call()
+            network.traffic.start_call()
             network.scheduler.call_later(rng.expovariate(args.rate), place_call)
 
     def is_finished() -> bool:
-        if not all(call.has_ended for call in network.simulated_agents_and_calls.calls.values()):
+        if not all(call.has_ended for call in network.traffic.calls.values()):
             return False
         return not _audit_calls(network, pair).is_any_cdr_missing and not any(_find_leftover_call_state(pair))
 
@@ -184,8 +131,7 @@ def place_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argp
         place_call()
         network.run_until(faults.done)
     faults.result()
-    deadline = time.monotonic() + _CALL_DRAIN_TIMEOUT_S
-    network.run_until(lambda: time.monotonic() > deadline or is_finished())
+    network.run_until(is_finished, _CALL_DRAIN_TIMEOUT_S)
 
 
 def run_load_test(
@@ -194,30 +140,24 @@ def run_load_test(
     longest_s = (args.faults.count(",") + 1) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
     with (
         NamespaceNetwork() as network,
-        closing(pair_class(network, directory, args.keepalived)) as pair,
+        closing(pair_class(network, directory, args.keepalived, args.relays)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
-        closing(UserAgentEventLoop(args.seed)) as agent_network,
+        closing(UserAgentEventLoop(args.seed, 0 if args.relays == "none" else _PACKET_INTERVAL_S)) as agent_network,
     ):
-        with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
-            users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
-            start_future = thread.submit(pair.start, users)
-            agent_network.run_until(start_future.done)
-        start_future.result()
+        users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
+        agent_network.run_during(lambda: pair.start(users))  # the carriers must respond to health checks
         place_calls(agent_network, pair, args)
         verdict = _audit_calls(agent_network, pair)
         problems = [*map(str, verdict.violations), *_find_leftover_call_state(pair)]
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
-    for violation in verdict.violations[:_MAX_PRINTED_CALL_TRACES]:
-        messages = agent_network.message_log_by_call[
-            violation.call and (violation.call.call_before_transfer or violation.call)
-        ]
-        print(violation, *(f"  {timestamp:.3f} {text}" for timestamp, text in messages), sep="\n", file=sys.stderr)
-    calls = agent_network.simulated_agents_and_calls.calls.values()
+    agent_network.print_traces(verdict.violations)
+    calls = agent_network.traffic.calls.values()
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
+        "longest_silence_s": round(max(map(audit.measure_silence_s, calls)), 1),
         "excused": verdict.permitted_call_failure_count,
         "superseded_cdrs": verdict.cdrs_dropped_by_merge,
         "violations": Counter(violation.text.partition(":")[0] for violation in verdict.violations),
@@ -232,6 +172,7 @@ def main() -> int:
         faults=(_DEFAULT_FAULTS, "the faults to inject, in order"),
         seconds=(8.0, "the duration of each fault"),
         rate=(3.0, "calls per second"),
+        relays=("shared", "the rtpengines that a node uses: shared (both), local (its own) or none"),
         seed=1,
     )
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")

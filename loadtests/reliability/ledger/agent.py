@@ -10,12 +10,14 @@ from typing import Final
 
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, T2, TRANSACTION_TIMEOUT_S, ReceivedSipMessage
+from loadtests.reliability.ledger.audio import AudioStream, AudioStreams
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 DOMAIN: Final = "example.com"
 PASSWORD: Final = "ledger"
 TIMEOUT_PSEUDO_STATUS: Final = 1  # pseudo status: no final response arrived
 _MAX_DIGEST_CHALLENGES: Final = 3
+_GLARE_DELAY_S: Final = 2.1
 # Without REFER, the server carries out transfers itself.
 _ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
 _CHALLENGE_HEADER: Final = 'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
@@ -48,6 +50,7 @@ class Leg:
     received_reinvite_count: int = 0
     is_reinviting: bool = False
     invite: Transaction | None = None
+    audio: AudioStream | None = None
     on_event: Callable[[str], object] = lambda _: None
 
     @property
@@ -58,6 +61,16 @@ class Leg:
     @property
     def local_tag(self) -> str:
         return self.from_header.rpartition("=")[2]
+
+    @property
+    def sdp(self) -> str:
+        """This side's offer or answer."""
+        return SAMPLE_AUDIO_SDP if self.audio is None else self.audio.sdp
+
+    def apply_sdp(self, message: ReceivedSipMessage) -> None:
+        """Send the leg's RTP to the address in a message's SDP, if it has one."""
+        if self.audio is not None:
+            self.audio.on_sdp(message.body)
 
     def end(self, cause: str) -> None:
         """Record the end of the leg, unless it has already ended."""
@@ -90,6 +103,8 @@ class UserAgent:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
         self.requires_auth_for_calls = False
         self.is_offline = False
+        self.transport = "udp"
+        self.audio_streams: AudioStreams | None = None  # without it, calls have no RTP
         self.on_incoming_call: Callable[[Leg, ReceivedSipMessage], object] = lambda leg, _: self.send_final_response(
             leg, 404
         )
@@ -102,6 +117,15 @@ class UserAgent:
         self._legs: dict[tuple[str, str], Leg] = {}  # by Call-ID and local tag
         # by Call-ID, From tag and CSeq number, to match ACKs and merged requests
         self._invite_transactions: dict[tuple[str, str, str], Transaction] = {}
+
+    def use_transport(self, transport: str) -> None:
+        """Name a transport in Via and Contact."""
+        if transport != self.transport:
+            self.transport, self._contact = transport, self._contact.replace(">", f";transport={transport}>")
+
+    def _open_audio(self, leg: Leg) -> None:
+        if self.audio_streams is not None:
+            leg.audio = self.audio_streams.open(self.address[0], lambda: leg.is_up, lambda: leg.ended_at > 0)
 
     def receive(self, data: bytes) -> None:
         """Process one datagram."""
@@ -129,6 +153,7 @@ class UserAgent:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
         self._legs[leg.call_id, leg.local_tag] = leg
+        self._open_audio(leg)
         self.send_request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
 
@@ -150,13 +175,19 @@ class UserAgent:
             self.send_request(leg, "BYE", on_response)
             leg.end("own BYE")
 
-    def reinvite(self, leg: Leg, on_final: Callable[[int], object]) -> None:
-        """Send a re-INVITE, and pass its final status to `on_final`."""
+    def reinvite(self, leg: Leg, on_final: Callable[[int], object], glare_retries: int = 3) -> None:
+        """Send a re-INVITE, and pass its final status to `on_final`.
+
+        In a call with RTP, it may cross the one that moves the media, and is then repeated (RFC 3261 §14.1).
+        """
 
         def on_response(status: int, _: ReceivedSipMessage | None) -> None:
             if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
                 leg.is_reinviting = False
-                on_final(status)
+                if status == 491 and leg.audio is not None and glare_retries:
+                    self.scheduler.call_later(_GLARE_DELAY_S, self.reinvite, leg, on_final, glare_retries - 1)
+                else:
+                    on_final(status)
 
         leg.is_reinviting = True
         self.send_request(leg, "INVITE", on_response)
@@ -204,10 +235,10 @@ class UserAgent:
         contact = "" if method in ("ACK", "BYE") else self._contact
         return (
             f"{method} {leg.remote_target} SIP/2.0\r\n"
-            f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_unique_id()};rport\r\n"
+            f"Via: SIP/2.0/{self.transport.upper()} {self._hostport};branch=z9hG4bK{self._new_unique_id()};rport\r\n"
             f"Max-Forwards: 70\r\n{route}From: {leg.from_header}\r\nTo: {leg.to_header}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
-            f"{contact}{headers}{_build_final_headers_and_body(has_sdp=method == 'INVITE')}"
+            f"{contact}{headers}{_build_final_headers_and_body(leg.sdp if method == 'INVITE' else '')}"
         ).encode()
 
     def _start_client_transaction(self, transaction: Transaction) -> None:
@@ -236,7 +267,8 @@ class UserAgent:
                 transaction.is_retransmitting = False
                 on_timeout(*arguments)
                 return
-            self._transmit(data)
+            if interval_s == T1 or self.transport == "udp" or transaction.status == 200:
+                self._transmit(data)
             next_at = min(self.scheduler.now + interval_s, deadline)
             self.scheduler.call_at(next_at, transmit, min(2 * interval_s, max_interval_s))
 
@@ -276,6 +308,7 @@ class UserAgent:
                 leg = Leg(self, leg.call_id, leg.from_header, "", "", leg.started_at, invite_final_status=200)
                 leg.local_cseq = int(_cseq(response))
             leg.to_header, leg.route_set = response.get("to"), response.route[::-1]
+        leg.apply_sdp(response)
         leg.remote_target = response.contact_uri or leg.remote_target
         transaction.ack_by_to_tag[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
         self._transmit(transaction.ack_by_to_tag[tag])
@@ -338,6 +371,8 @@ class UserAgent:
         leg = Leg(self, request.get("call-id"), local, remote, request.contact_uri, self.scheduler.now)
         leg.route_set, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
         transaction.leg = self._legs[leg.call_id, tag] = leg
+        self._open_audio(leg)
+        leg.apply_sdp(request)
         self._respond(transaction, 100)
         self.on_incoming_call(leg, request)
 
@@ -354,6 +389,7 @@ class UserAgent:
             leg.remote_cseq, transaction.leg = cseq, leg
             if request.method == "INVITE":
                 self._invite_transactions[_invite_key(request)] = transaction
+                leg.apply_sdp(request)
                 leg.remote_target, leg.received_reinvite_count = (
                     request.contact_uri or leg.remote_target,
                     leg.received_reinvite_count + 1,
@@ -370,8 +406,10 @@ class UserAgent:
         )
         if server is None or server.status < 200:
             return
-        server.is_retransmitting = False
         leg = server.leg
+        if leg is not None and server.is_retransmitting:
+            leg.apply_sdp(ack)
+        server.is_retransmitting = False
         if leg is not None and leg.invite is server:
             leg.last_acked_at = self.scheduler.now
         if leg is not None and leg.is_up and not leg.first_acked_at:
@@ -387,7 +425,7 @@ class UserAgent:
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if is_invite and 100 < status < 300 else ""
-        body = _build_final_headers_and_body(has_sdp=is_invite and status == 200)
+        body = _build_final_headers_and_body(leg.sdp if leg and is_invite and status == 200 else "")
         data = f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
         transaction.status, transaction.retransmission_bytes = status, data
         if is_invite and status >= 200:
@@ -419,13 +457,9 @@ def _invite_key(request: ReceivedSipMessage) -> tuple[str, str, str]:
     return request.get("call-id"), request.tag("from"), _cseq(request)
 
 
-def _build_final_headers_and_body(has_sdp: bool) -> str:
-    if not has_sdp:
-        return "Content-Length: 0\r\n\r\n"
-    return (
-        f"{_ALLOW_HEADER}Content-Type: application/sdp\r\n"
-        f"Content-Length: {len(SAMPLE_AUDIO_SDP)}\r\n\r\n{SAMPLE_AUDIO_SDP}"
-    )
+def _build_final_headers_and_body(sdp: str = "") -> str:
+    headers = f"{_ALLOW_HEADER}Content-Type: application/sdp\r\n" if sdp else ""
+    return f"{headers}Content-Length: {len(sdp)}\r\n\r\n{sdp}"
 
 
 def _build_cancel_or_failure_ack(method: str, invite: ReceivedSipMessage, to: str = "") -> bytes:
@@ -437,5 +471,5 @@ def _build_cancel_or_failure_ack(method: str, invite: ReceivedSipMessage, to: st
         f"{method} {invite.uri} SIP/2.0\r\nVia: {invite.get('via')}\r\nMax-Forwards: 70\r\n{route}"
         f"From: {invite.get('from')}\r\nTo: {to or invite.get('to')}\r\n"
         f"Call-ID: {invite.get('call-id')}\r\nCSeq: {_cseq(invite)} {method}\r\n"
-        f"{_build_final_headers_and_body(has_sdp=False)}"
+        f"{_build_final_headers_and_body()}"
     ).encode()

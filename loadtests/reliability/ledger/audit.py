@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
+from loadtests.reliability.ledger.audio import Period, count_silence_s
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 
@@ -17,6 +18,7 @@ _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 _MAX_FAILOVER_DELAY_S: Final = 10.0
 _CDR_DURATION_TOLERANCE_S: Final = 1.0
 _MISSING_CDR_VIOLATION_TEXT: Final = "CDR missing"
+_MAX_OTHER_SILENCE_S: Final = 0.5  # at ten packets per second: the start and the end of a call, and one move
 
 Cdr = Mapping[str, Any]
 
@@ -53,6 +55,7 @@ def audit_traffic(
     cdr_files: Iterable[Path],
     had_replication_outage: Callable[[Call], bool],
     was_in_split_brain: Callable[[Call], bool],
+    recoveries: Sequence[Period] = (),
 ) -> AuditResult:
     """Compare every call with its plan and with the CDRs of all nodes.
 
@@ -64,6 +67,7 @@ def audit_traffic(
         was_in_split_brain: Tells whether both nodes handled a call while they were disconnected.
             Such a call may fail, but it must have one CDR. Its duration may start at a
             retransmitted 2xx.
+        recoveries: The periods after the loss of a media relay, in which calls with RTP may be silent.
     """
     all_cdrs, cdrs = read_cdrs(cdr_files), defaultdict(list)
     merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(all_cdrs, key=rank_duplicate_cdr)}
@@ -76,6 +80,8 @@ def audit_traffic(
             any(_find_call_violations(x)) for x in (original_call, original_call.transfer_target_call) if x is not None
         )
         call_faults = [*_find_call_violations(call)]
+        if not has_failed and (silence_s := measure_silence_s(call, recoveries)) > _MAX_OTHER_SILENCE_S:
+            call_faults.append(f"silent: for {silence_s:.1f} s that no failed relay explains")
         cdr_faults = [*_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))]
         faults = call_faults + cdr_faults
         if faults and had_replication_outage(original_call):
@@ -84,6 +90,16 @@ def audit_traffic(
             faults, permitted_failures = cdr_faults, permitted_failures + 1
         violations += [Violation(text, call) for text in faults]
     return AuditResult(violations, permitted_failures, len(all_cdrs) - len(merged))
+
+
+def measure_silence_s(call: Call, excused: Iterable[Period] = ()) -> float:
+    """Return the seconds without two-way audio from the ACK to the hang-up or transfer; 0 for a call without RTP."""
+    original = call.call_before_transfer or call
+    legs = [*filter(None, [original.caller]), *call.answered_legs[:1]]
+    if len(legs) < 2 or not all(leg.first_acked_at for leg in legs):
+        return 0.0
+    period = max(leg.first_acked_at for leg in legs), call.transferred_at or original.hung_up_at
+    return count_silence_s([leg.audio.reception for leg in legs if leg.audio], period, excused)
 
 
 def _find_call_violations(call: Call) -> Iterator[str]:

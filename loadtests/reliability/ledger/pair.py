@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
+from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
@@ -21,29 +23,35 @@ from workers.control.reload import reload_server
 from workers.storage.setup import create_tables
 
 _PAUSE_S: Final = 2.0
-_ROUTER_IP: Final = "192.0.2.1"
+ROUTER_IP: Final = "192.0.2.1"
 _NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
 
 
 class HighAvailabilityNode(Sipherd):
     """One server of the active/standby pair, with the programs that manage its virtual IP."""
 
-    def __init__(self, network: NamespaceNetwork, directory: Path, node_number: int) -> None:
+    def __init__(self, network: NamespaceNetwork, directory: Path, node_number: int, relays: str) -> None:
         directory.mkdir()
         super().__init__(directory, port=5060)
         self.network, self.node_number = network, node_number
         self.cluster_public_key = generate_key_pair(directory / "cluster.key")
         self.cdr_file = directory / setup.CDR_FILE
         self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
+        self.has_relay, address = relays != "none", setup.NODE_IPS[node_number]
+        self.relay = NodeRelay(network, node_number, directory, address, "127.0.0.1" if relays == "local" else address)
         self._keepalived_processes: list[subprocess.Popen[bytes]] = []
         network.run_ip_command(node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0")
-        network.run_ip_command(node_number, "route", "add", "default", "via", _ROUTER_IP)
+        network.run_ip_command(node_number, "route", "add", "default", "via", ROUTER_IP)
 
     def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
         text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
+        policy = setup.build_policy()
+        if self.has_relay:
+            text += f"[media]\nrtpengine = {json.dumps(sorted({self.relay.address, peer.relay.address}))}\n"
+            policy = setup.add_anchoring(policy)
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n")
-        (self.directory / "routing.py").write_text(setup.build_policy())
+        (self.directory / "routing.py").write_text(policy)
         create_tables(self.database_url)
 
     def erase_disk(self) -> None:
@@ -134,19 +142,23 @@ class HighAvailabilityNode(Sipherd):
 
 
 class ActiveStandbyPair:
-    """An active/standby pair of servers, with a method for each fault that can be injected."""
+    """An active/standby pair of servers, with a method for each fault that can be injected.
 
-    def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
+    Each node runs an rtpengine, unless `relays` is "none". With "local" it uses only its own, and with "shared" both.
+    """
+
+    def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool, relays: str) -> None:
         # otherwise the bridge takes the address of a port, and changes it when that is unplugged
         network.run_ip_command(PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01")
-        for address in (f"{_ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
+        for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
-        self.nodes = [HighAvailabilityNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS]
+        self.nodes = [HighAvailabilityNode(network, directory / str(node), node, relays) for node in setup.NODE_IPS]
         self.active_node, self.standby_node = self.nodes
         self._uses_keepalived = uses_keepalived
         # in monotonic time: when replication was cut, and when both nodes received traffic
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
+        self.relay_loss_times: list[float] = []
 
     def configure(self) -> None:
         """Write the files of both servers."""
@@ -168,6 +180,7 @@ class ActiveStandbyPair:
         for node in self.nodes:
             node.stop_keepalived(is_clean=False)
             node.kill_all_processes()
+            node.relay.kill()
 
     def wait_until_healthy_with_one_active_node(self) -> None:
         """Wait until both nodes are healthy and exactly one has the virtual IP."""
@@ -181,6 +194,8 @@ class ActiveStandbyPair:
 
     def _boot(self, node: HighAvailabilityNode) -> None:
         node.configure_linux_bridge_port("master", "br0")
+        if node.has_relay:
+            node.relay.start()
         node.spawn()
         if self._uses_keepalived:
             node.start_keepalived()
@@ -198,11 +213,17 @@ class ActiveStandbyPair:
     def _power_off(self, node: HighAvailabilityNode, successor: HighAvailabilityNode) -> None:
         node.configure_linux_bridge_port("nomaster")
         self.replication_outage_start_times.append(time.monotonic())
+        self.kill_relay(node)
         node.suspend_all_processes()  # killing takes seconds on a busy machine
         self._simulate_keepalived_failover(successor, 0.8)
         node.stop_keepalived(is_clean=False)
         node.kill_all_processes()
         node.add_or_remove_virtual_ip(False)
+
+    def kill_relay(self, node: HighAvailabilityNode) -> None:
+        """End a node's rtpengine without warning."""
+        self.relay_loss_times.append(time.monotonic())
+        node.relay.kill()
 
     # -- Faults; each lasts about `seconds` --------------------------------------------------------
 
@@ -268,6 +289,7 @@ class ActiveStandbyPair:
     def inject_node_isolation(self, seconds: float) -> None:
         """Disconnect the standby node from the network for `seconds`, so that it also claims the virtual IP."""
         self.standby_node.configure_linux_bridge_port("nomaster")
+        self.relay_loss_times.append(time.monotonic())
         time.sleep(0.8)
         if not self._uses_keepalived:
             self.standby_node.add_or_remove_virtual_ip(True)
@@ -306,3 +328,21 @@ class ActiveStandbyPair:
             raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
         time.sleep(seconds)
         file.rmdir()
+
+    def inject_relay_restart(self, seconds: float) -> None:
+        """Restart the active node's rtpengine, which loses its sessions."""
+        self.kill_relay(self.active_node)
+        self.active_node.relay.start()
+        time.sleep(seconds)
+
+    def inject_relay_crash(self, seconds: float) -> None:
+        """Leave the active node without its rtpengine for `seconds`."""
+        self.kill_relay(self.active_node)
+        time.sleep(seconds)
+        self.active_node.relay.start()
+
+    def inject_relay_control_cut(self, seconds: float) -> None:
+        """Drop the commands to the active node's rtpengine for `seconds`, while it still forwards RTP."""
+        self.active_node.relay.set_control_link(False)
+        time.sleep(seconds)
+        self.active_node.relay.set_control_link(True)

@@ -42,6 +42,11 @@ def build_policy() -> str:
     )
 
 
+def add_anchoring(policy: str) -> str:
+    """Return the tutorial's policy after its section on media anchoring."""
+    return replace_patterns(policy, (r"( +)request.create_dialog.*\n", r"\g<0>\1request.anchor_media()\n"))
+
+
 def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: bool = False) -> str:
     """Return the TOML configuration of node number `node`, without TLS.
 

@@ -74,6 +74,7 @@ class Call:
     transfer_target_call: Call | None = None  # the call to the transfer target
     call_before_transfer: Call | None = None  # the call that was transferred
     cancelled_at: float = 0.0
+    transferred_at: float = 0.0  # when the REFER was sent
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)
 
@@ -133,10 +134,10 @@ class SimulatedTraffic:
         """
         names = scenario_names or [*CALL_SCENARIOS]
         kind = self._random.choices(names, [CALL_SCENARIOS[item].weight for item in names])[0]
-        call = self._plan_call(kind, self._random.random() < topology_hiding_fraction)
+        call = self.plan_call(kind, self._random.random() < topology_hiding_fraction)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
-            call.transfer_target_call = self._plan_call(target, hides_topology=False)
+            call.transfer_target_call = self.plan_call(target, hides_topology=False)
             (call.transfer_target_call.call_before_transfer, call.transfer_target_call.billed_user) = (
                 call,
                 call.dialled_number,
@@ -158,7 +159,8 @@ class SimulatedTraffic:
         self._last_phone_number_suffix += 1
         return f"{prefix}{self._last_phone_number_suffix:05}"
 
-    def _plan_call(self, kind: str, hides_topology: bool) -> Call:
+    def plan_call(self, kind: str, hides_topology: bool) -> Call:
+        """Return a call that has a new number, which the callees will accept."""
         number, uniform = (self._new_phone_number(CALL_SCENARIOS[kind].dialled_number_prefix), self._random.uniform)
         call = Call(kind, number, hides_topology, uniform(0.3, 6), uniform(1, 14), self.scheduler.now)
         self.calls[number] = call
@@ -255,7 +257,7 @@ class SimulatedTraffic:
                 self.scheduler.call_later(call.talk_s / 2, self._end_transferred, call, transferee)
 
         assert call.transfer_target_call is not None
-        transferor.on_event = on_event
+        transferor.on_event, call.transferred_at = on_event, self.scheduler.now
         refer_to = f"Refer-To: <sip:{call.transfer_target_call.dialled_number}@{DOMAIN}>\r\n"
         transferor.agent.send_request(transferor, "REFER", on_response, refer_to)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._hang_up, call, transferee)

@@ -1,0 +1,103 @@
+"""Connects the simulated user agents to real sockets and to the real clock."""
+
+from __future__ import annotations
+
+import selectors
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final, TypeVar
+
+from loadtests.reliability.ledger.agent import UserAgent, describe_message
+from loadtests.reliability.ledger.audio import AudioStreams
+from loadtests.reliability.ledger.audit import Violation
+from loadtests.reliability.ledger.links import DatagramLink, StreamLink
+from loadtests.reliability.ledger.scheduler import Scheduler
+from loadtests.reliability.ledger.traffic import Call, SimulatedTraffic
+
+_PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
+_MAX_PRINTED_CALL_TRACES: Final = 20
+_MIN_POLL_INTERVAL_S: Final = 0.005  # RTP packets leave in batches
+Result = TypeVar("Result")
+
+
+class UserAgentEventLoop:
+    """The parties with their sockets. Phones use `transport`, and gateways UDP. An interval of 0 means no RTP."""
+
+    def __init__(
+        self,
+        seed: int,
+        packet_interval_s: float,
+        transport: str = "udp",
+        traffic_class: type[SimulatedTraffic] = SimulatedTraffic,
+    ) -> None:
+        self.scheduler = Scheduler()
+        self.scheduler.now = time.monotonic()
+        self._selector, self._transport = selectors.DefaultSelector(), transport
+        self._links: dict[UserAgent, DatagramLink | StreamLink] = {}
+        self._audio = AudioStreams(self.scheduler, packet_interval_s) if packet_interval_s else None
+        self.traffic = traffic_class(self.scheduler, self._send, seed)
+        # by call: the time and a summary of each message
+        self.message_log_by_call: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
+        for agent in self.traffic.agents.values():
+            self._open_link(agent)
+        self.traffic.on_new_agent = self._open_link
+
+    def run_until(self, is_done: Callable[[], bool], timeout_s: float = float("inf")) -> None:
+        """Exchange messages until a condition holds, which is checked twice a second, or until the timeout."""
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline and not is_done():
+            next_check_at = time.monotonic() + 0.5
+            while (now := time.monotonic()) < next_check_at:
+                wait_s = min(self.scheduler.next_due_time, next_check_at) - now
+                ready = self._selector.select(max(wait_s, _MIN_POLL_INTERVAL_S))
+                self.scheduler.now = time.monotonic()  # late timers must not record a time in the past
+                self.scheduler.run_until(self.scheduler.now)
+                for key, _ in ready:
+                    key.data()
+
+    def run_during(self, blocking_function: Callable[[], Result]) -> Result:
+        """Call a function in a thread, and exchange messages until it returns."""
+        with ThreadPoolExecutor(1) as thread:
+            future = thread.submit(blocking_function)
+            self.run_until(future.done)
+        return future.result()
+
+    def print_traces(self, violations: list[Violation]) -> None:
+        """Print the first violations with the messages of their calls."""
+        for violation in violations[:_MAX_PRINTED_CALL_TRACES]:
+            call = violation.call and (violation.call.call_before_transfer or violation.call)
+            lines = (f"  {timestamp:.3f} {text}" for timestamp, text in self.message_log_by_call[call])
+            print(violation, *lines, sep="\n", file=sys.stderr)
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for link in self._links.values():
+            link.close()
+        if self._audio is not None:
+            self._audio.close()
+        self._selector.close()
+
+    def _open_link(self, agent: UserAgent) -> None:
+        agent.audio_streams = self._audio
+        if agent.role == "phone":
+            agent.use_transport(self._transport)
+            self.scheduler.call_later(_PHONE_SOCKET_LIFETIME_S, lambda: self._links.pop(agent).close())
+        link_class = DatagramLink if agent.transport == "udp" else StreamLink
+        self._links[agent] = link_class(agent, self._selector, partial(self._receive, agent))
+
+    def _send(self, agent: UserAgent, data: bytes) -> None:
+        self._record_message(agent, "sends", data)
+        if link := self._links.get(agent):
+            link.send(data)
+
+    def _receive(self, agent: UserAgent, data: bytes) -> None:
+        self._record_message(agent, "gets", data)
+        agent.receive(data)
+
+    def _record_message(self, agent: UserAgent, verb: str, data: bytes) -> None:
+        call = self.traffic.find_call_of_message(agent, data)
+        self.message_log_by_call[call].append((self.scheduler.now, describe_message(agent, verb, data)))
