@@ -93,6 +93,7 @@ nav:
   - High availability:
       - Clustering: cluster.md
       - What survives which failure: ha-failover.md
+      - Media relays: ha-media.md
       - Virtual IP: ha-virtual-ip.md
       - Shared database: ha-shared-database.md
       - Database per node: ha-database-per-node.md

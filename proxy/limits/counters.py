@@ -605,6 +605,12 @@ CALLS_ENDED_WITHOUT_MEDIA: Final = declare_counter("sipherd:media_lost_calls")
 """Calls that the server ended because their media session was lost and could not be moved."""
 MEDIA_CHECKS_POSTPONED: Final = declare_counter("sipherd:media_checks_postponed")
 """Checks of a call's media relay that were postponed because a worker had 20,000 moves pending."""
+TAKEOVER_CONNECTIONS: Final = declare_counter("sipherd:takeover_connections")
+"""Connections of another node that this node has tried to reset after a takeover."""
+TAKEOVER_ERRORS: Final = declare_counter("sipherd:takeover_errors")
+"""Reset probes that could not be sent, and TCP handshakes that came too fast to be recorded for them."""
+TAKEOVER_ACK_FALLBACKS: Final = declare_counter("sipherd:takeover_ack_fallbacks")
+"""Reset probes sent as SYN instead of ACK, because the handshake was not recorded or the reset helper was down."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

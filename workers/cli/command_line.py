@@ -295,6 +295,14 @@ def report_server_health(config: Path, watch: bool) -> int:
     return quick_commands.print_health(config, watch)
 
 
+@register_subcommand("reset-helper", CONFIG_ARGUMENT)
+def serve_raw_sockets(config: Path) -> None:
+    """Run the service for [streams] takeover_reset = "ack". It needs CAP_NET_RAW."""
+    from workers.streams.takeover.raw_sockets import run_reset_helper
+
+    run_reset_helper(config)
+
+
 @register_subcommand("pid", CONFIG_ARGUMENT)
 def show_supervisor_pid(config: Path) -> int:
     """Print the PID of the supervisor. Exit status 3 if no server is running."""

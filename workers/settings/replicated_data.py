@@ -18,6 +18,7 @@ from workers.settings.limits import FloodSettings
 from workers.settings.phones import LocationSettings
 from workers.settings.push import PushSettings
 from workers.settings.storage import DialogSettings, StorageSettings
+from workers.settings.streams import StreamSettings
 
 CLUSTER_CONTENTS_LOCATION: Final = "location"
 CLUSTER_CONTENTS_DIALOGS: Final = "dialogs"
@@ -57,6 +58,10 @@ class ReplicationConfig(Protocol):
         """The `[flood]` section, which enables source bans."""
 
     @property
+    def streams(self) -> StreamSettings:
+        """The `[streams]` section, which can enable the table of TCP handshakes."""
+
+    @property
     def storage(self) -> StorageSettings:
         """The `[storage]` section. Its `mode` determines whether registrations are kept in memory
         or only in the database.
@@ -75,8 +80,8 @@ def _has_stored_requests(config: ReplicationConfig) -> bool:
     return len(config.push.supported_providers) > 0 or len(config.location.sharing_tag) > 0
 
 
-def _has_script_tables_or_bans(config: ReplicationConfig) -> bool:
-    return len(config.tables) > 0 or config.flood.can_ban
+def _has_key_value_tables(config: ReplicationConfig) -> bool:
+    return len(config.tables) > 0 or config.flood.can_ban or config.streams.takeover_reset == "ack"
 
 
 def _always_replicated(_: ReplicationConfig) -> bool:
@@ -127,7 +132,7 @@ REPLICATED_DATA_KINDS: Final = (
     ReplicatedDataKind(
         CLUSTER_CONTENTS_SCRIPT_TABLES,
         "htable-repl",
-        _has_script_tables_or_bans,
+        _has_key_value_tables,
         table_id=table_ids.SCRIPT_TABLES_TABLE_ID,
         is_newer_than_release_0_1=True,
     ),

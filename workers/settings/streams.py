@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import SettingUnitAnnotation
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
     FilePath,
     NetworkAddress,
@@ -116,6 +116,15 @@ class StreamSettings(SettingsSection):
 
     memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
     """Memory limit per process. docs/performance.md has the size of a TLS connection."""
+
+    takeover_reset: Literal["syn", "ack", "off"] = "syn"
+    """How a node that becomes active resets the connections of its predecessor, so that phones reconnect at once.
+    `"ack"` also passes a Linux NAT, and needs `sipherd-reset.service`; see
+    docs/ha-failover.md#tcp-tls-and-websocket-phones.
+    """
+
+    takeover_rate: Annotated[WholeNumber, Field(ge=1, le=10_000), RELOADABLE] = 1_000
+    """Maximum number of connections that are reset per second after a takeover."""
 
     @property
     def websocket_origin_errors(self) -> list[str]:

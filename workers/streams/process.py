@@ -28,6 +28,7 @@ from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
 from workers.streams.event_loop import ConnectionEventLoop
 from workers.streams.handshake import ConnectionHandshaker
+from workers.streams.takeover.resetter import ConnectionResetter
 from workers.streams.tls_tickets import set_session_ticket_key
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system import memory, priority
@@ -172,9 +173,11 @@ class StreamTransportProcess:
         self.update_cert_days_left()
         loop.set_accepting(True)
         certs_checked_at = bans_checked_at = loop.now
+        resetter = ConnectionResetter(process_context, loop.connection_by_address)
         while True:
             process_context.heartbeat()
             self.dispatcher_to_workers.refresh_draining_workers()
+            resetter.tick(loop.now, int(time.time()), self._is_first_in_states(STREAMS_PROCESS_STATE_ACCEPTING))
             if loop.now - bans_checked_at >= _BAN_CHECK_INTERVAL_S:
                 bans_checked_at = loop.now
                 self.enforce_bans()

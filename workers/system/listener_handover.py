@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final
 
@@ -19,11 +21,8 @@ def open_successor(listener: StreamListener) -> StreamListener:
     """
     with socket.socket(listener.sock.family) as probe:
         _detach_from_network(probe)
-    _share_port(listener.sock, True)
-    try:
+    with shared_port(listener):
         sock = open_listening_socket(listener.transport, listener.endpoint, shares_port=True)
-    finally:
-        _share_port(listener.sock, False)
     _share_port(sock, False)  # otherwise the kernel would also distribute connections to retired sockets
     return replace(listener, sock=sock)
 
@@ -36,6 +35,16 @@ def retire_listener(listener: StreamListener) -> None:
     _detach_from_network(listener.sock)
     _share_port(listener.sock, True)  # it may still be open at the next handover
     listener.sock.close()
+
+
+@contextmanager
+def shared_port(listener: StreamListener) -> Iterator[None]:
+    """Let a socket with SO_REUSEPORT bind the listener's port. At other times, a second server must fail to."""
+    _share_port(listener.sock, True)
+    try:
+        yield
+    finally:
+        _share_port(listener.sock, False)
 
 
 def _share_port(sock: socket.socket, is_shared: bool) -> None:

@@ -1,7 +1,7 @@
 """The shared files of the policy's key-value tables (`[tables.NAME]`), called script tables.
 
 Each table has its own file, which survives a restart. Flood protection uses one more such table for
-the source addresses that are banned cluster-wide.
+the source addresses that are banned cluster-wide, and `[streams] takeover_reset = "ack"` one for TCP handshakes.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.script_records import SharedKeyValueStore
 from workers.settings.sections import Config
+from workers.settings.streams import MAX_CONNECTIONS
 from workers.tables.file_specs import SharedFileSpec
 from workers.tables.persistent import make_persistent_file_spec
 
 BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table
+HANDSHAKES_TABLE_NAME: Final = "tcp.handshakes"  # no policy's table has a dot in its name
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 1_000
 
 
@@ -32,6 +34,11 @@ def build_script_table_file_specs(config: Config) -> list[SharedFileSpec]:
     capacities = {name: item.capacity for name, item in config.tables.items()}
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANNED_ADDRESSES
+    if config.streams.takeover_reset == "ack":
+        # After a takeover, each phone has a record of its old and of its new connection.
+        capacities[HANDSHAKES_TABLE_NAME] = 2 * min(
+            config.location.capacity, config.streams.processes * MAX_CONNECTIONS
+        )
     return [
         make_persistent_file_spec(
             name,
