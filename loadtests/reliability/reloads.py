@@ -103,10 +103,10 @@ class _ReloadTestRun:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
         is_broken = reload_number % _BREAK_EVERY_NTH_RELOAD == _BREAK_EVERY_NTH_RELOAD - 1
         self._write_config_files(reload_number, *(next(self.broken_config_variants) if is_broken else ()))
-        before = self._reload_counts()
+        before = await self._reload_counts()
         started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
-        while (after := self._reload_counts()) == before:
+        while (after := await self._reload_counts()) == before:
             if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
                 self.problems.append(f"reload {reload_number}: neither applied nor rejected")
                 return
@@ -116,15 +116,15 @@ class _ReloadTestRun:
         if (applied, rejected) != ((0, 1) if is_broken else (1, 0)):
             self.problems.append(f"reload {reload_number}: {applied} taken, {rejected} refused")
         self.config_revision += applied
-        while set(config_revision_by_pid(self.server).values()) != {self.config_revision}:
+        while set((await asyncio.to_thread(config_revision_by_pid, self.server)).values()) != {self.config_revision}:
             if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
                 self.problems.append(f"reload {reload_number}: editions {config_revision_by_pid(self.server)}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _reload_counts(self) -> tuple[int, int]:
-        """Return the numbers of applied and rejected reloads."""
-        values = read_statistics(self.server, *_RELOAD_COUNTER_NAMES)
+    async def _reload_counts(self) -> tuple[int, int]:
+        """Return the numbers of applied and rejected reloads. A thread waits, or the phones would retransmit."""
+        values = await asyncio.to_thread(read_statistics, self.server, *_RELOAD_COUNTER_NAMES)
         return values[_RELOAD_COUNTER_NAMES[0]], values[_RELOAD_COUNTER_NAMES[1]]
 
     async def run(self) -> None:
@@ -136,7 +136,8 @@ class _ReloadTestRun:
         for reload_number in range(self.args.times):
             await self.reload(reload_number)
             if reload_number % sample_interval == 0:
-                self.resource_samples.append(_sample_lasting_processes(self.server, reload_number))
+                sample = await asyncio.to_thread(_sample_lasting_processes, self.server, reload_number)
+                self.resource_samples.append(sample)
             if reload_number % 50 == 49:
                 summary = f"{reload_number + 1} reloads, {len(self.problems)} went wrong"
                 print(summary, file=sys.stderr, flush=True)

@@ -3,8 +3,9 @@
     python -m loadtests.reliability.uptime [--minutes 60] [--rate 6] [--faults move,workers]
 
 The calls and the checks are those of `loadtests.reliability.ledger` (requires root). Each call also awaits a task, and
-is signed with STIR/SHAKEN. The policy is reloaded every five minutes. The report has each process's
-private memory in MiB at the start, after three quarters of the time and at the end. The ledger's `--faults` follow,
+is signed with STIR/SHAKEN. The standby is reloaded every five minutes. The active node is reloaded only once, so that
+its workers grow old. The report has each role's private memory in MiB
+at the start, after three quarters of the time and at the end. The ledger's `--faults` follow,
 each for as long. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill during
 the first 18,000 calls. A shorter run therefore looks like a leak.
 
@@ -88,6 +89,12 @@ class _ExtendedPair(ActiveStandbyPair):
         self._cleanup.close()
 
 
+def _largest_memory_mb(sample: ResourceSample, role: str) -> float:
+    """Return the memory of the largest process of a role. Workers get new numbers in a reload."""
+    sizes = [size for title, size in sample.memory_by_process.items() if title.startswith(role)]
+    return round(max(sizes, default=0) / MEGABYTE, 1)
+
+
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     samples: dict[int, list[ResourceSample]] = {}
@@ -95,14 +102,14 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     def age(pair: ActiveStandbyPair, seconds: float) -> None:
         rounds = max(2, round(seconds / _RELOAD_INTERVAL_S))
         for number in range(1, rounds + 1):
-            for node in pair.nodes:
+            for node in pair.nodes if number == 1 else [pair.standby_node]:
                 os.kill(node.pid, signal.SIGHUP)
             time.sleep(seconds / rounds)
             for node in pair.nodes:
                 sample = take_sample(node, number * seconds / rounds, _STATISTICS)
                 samples.setdefault(node.node_number, []).append(sample)
                 print(node.node_number, sample.metrics, sample.memory_by_process, file=sys.stderr, flush=True)
-                assert sample.metrics["sipherd:reloads"] == number, node.log
+                assert sample.metrics["sipherd:reloads"] == (1 if node is pair.active_node else number), node.log
 
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
     INJECTOR_BY_FAULT_NAME["age"] = age
@@ -110,11 +117,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     report, has_passed = run_load_test(args, directory, _ExtendedPair)
     memory = {
         f"node {node} {title.removeprefix('sipherd: ')}": [
-            round(series[index].memory_by_process.get(title, 0) / MEGABYTE, 1)
-            for index in (0, len(series) * 3 // 4 - 1, -1)
+            _largest_memory_mb(series[index], title) for index in (0, len(series) * 3 // 4 - 1, -1)
         ]
         for node, series in samples.items()
-        for title in series[-1].memory_by_process
+        for title in sorted({title.rstrip(" 0123456789") for title in series[-1].memory_by_process})
     }
     restarts = sum(series[-1].metrics["sipherd:restarts"] for series in samples.values())
     is_flat = all(end - settled < _MAX_GROWTH_MB for _, settled, end in memory.values())

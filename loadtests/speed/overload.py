@@ -208,13 +208,13 @@ def _repeat_load_until_enough_operations(
     server: Server, max_in_flight: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Repeat the load until more calls and REGISTER refreshes than the `--least` option requires
-    have completed, and return the summed counters.
+    have completed and a call was rejected; return the summed counters.
     """
     totals = dict.fromkeys(_GENERATOR_COUNTERS_TO_SUM, 0)
     for _ in range(_MAX_LOAD_REPETITIONS):
         result = _offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
         totals = {name: totals[name] + result[name] for name in _GENERATOR_COUNTERS_TO_SUM}
-        if min(totals["byes"], totals["refreshes"]) > args.least:
+        if min(totals["byes"], totals["refreshes"]) > args.least and totals["calls_refused"]:
             break
     return result | totals
 
