@@ -26,9 +26,6 @@ USED_ELSEWHERE = {
         "__call__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
         "mtime", "reducer_override", "submodule_search_locations",
     },
-    "references that only keep an object alive": {
-        "_reference_keeping_policy_loaded",
-    },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },

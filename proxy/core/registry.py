@@ -16,7 +16,7 @@ class FeatureRegistry:
     Each attribute `hooks_for_NAME` lists the features that implement the hook method `NAME`.
 
     The core reads only the hook attributes. The policy API and other features look a feature up
-    by its class each time they need it, because a reload replaces some of them.
+    by its class each time they need it, because a change in the database replaces some of them.
     """
 
     dialog_observer: DialogObserver | None

@@ -322,21 +322,6 @@ class TransactionLayer:
         transaction: Transaction | None = self.client_transactions.find(method, branch)
         return transaction
 
-    def all_transactions(self) -> list[Transaction]:
-        """Return a list of all server and client transactions."""
-        return self.server_transactions.all_entries() + self.client_transactions.all_entries()
-
-    def call_id_hashes_of_transactions(self) -> set[int]:
-        """Return the Call-ID hashes of all transactions."""
-        return {
-            transaction.call_id_hash or datagram_call_id_hash(transaction.datagram)
-            for transaction in self.all_transactions()
-        }
-
-    def count_pending_transactions(self) -> int:
-        """Return the number of transactions without a final response."""
-        return sum(transaction.state < _STATE_COMPLETED for transaction in self.all_transactions())
-
     def create_server_transaction(
         self, request: Message, address: Address, listener: int, user: TransactionUser
     ) -> Transaction:

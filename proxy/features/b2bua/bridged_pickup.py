@@ -16,6 +16,7 @@ from proxy.dialog.states import DialogState
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.parking import answer_retrieving_call
 from proxy.features.media.anchored_fork import SdpRewritingFork
+from proxy.limits import causes
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.sdp import extract_sdp
@@ -73,4 +74,5 @@ async def retrieve_picked_up_call(bridged_calls: BridgedCalls, request: ProxyReq
                 break
             answer_retrieving_call(request, call)
             return
+    request.failure_cause = causes.NO_SUCH_CALL
     request.reply(480)

@@ -19,6 +19,7 @@ from proxy.dialog.deadlines import is_parked_call_unacked
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
+from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.view import Party
 from proxy.features.b2bua.leg_sdp import session_of
 from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, wrap_sdp_in_synthetic_request
@@ -30,6 +31,7 @@ from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import find_call_legs
 from proxy.features.topology_hiding.responses import hide_topology_in_response, restore_topology_in_response
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
+from proxy.limits import causes
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
@@ -72,6 +74,7 @@ class CallParkingUas:
         forwarding, media = request.forwarding, self.worker.features.get(MediaAnchor)
         self.become_callee(dialog, parking_state)
         if dialog.commit_failed:
+            request.rejected_by = REJECTED_BY_OVERLOAD_CONTROL
             request.reject(503)
             return
         if media is not None and media.music_on_hold_path and parking_state.slot and not is_media_anchored(dialog):
@@ -119,6 +122,7 @@ class CallParkingUas:
         """
         forwarding, identity = request.forwarding, self.worker.server_identity
         if not _is_audio_or_no_offer(request.message):
+            request.failure_cause = causes.MEDIA_MISMATCH
             request.reject(488)
             return
         request.final_status = 200  # prevents another response meanwhile

@@ -19,6 +19,7 @@ from proxy.features.b2bua.refer_handler import INVITE_DELAY_AFTER_CANCEL_S
 from proxy.features.home_nodes import operations
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter, record_route_untracked
 from proxy.features.pickup.call_pickup import pick_up_local_call
+from proxy.limits import causes
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.message import Message
 
@@ -49,9 +50,11 @@ async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transfer
     bridged_calls, request.forwarding.authenticated_caller = request.worker.features[BridgeManager], user
     consultation = find_call_of_transferor(bridged_calls, replaces, transferor_contact)
     if consultation is None:
+        request.failure_cause = causes.NO_SUCH_CALL
         request.reply(481)
     elif consultation[1].state == DialogState.EARLY:
         cancel_ringing_consultation_call(bridged_calls, *consultation)
+        request.failure_cause = causes.CANCELLED
         request.reply(_STATUS_CONSULTATION_CANCELLED)
     else:
         answer_replacing_call(request, consultation[0])
@@ -60,6 +63,7 @@ async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transfer
 async def _on_retrieve(request: ProxyRequest, user: bytes, slot: bytes) -> None:
     request.forwarding.authenticated_caller = user
     if (call := find_parked_call(request.worker.features[BridgeManager], slot)) is None:
+        request.failure_cause = causes.NO_SUCH_CALL
         request.reply(480)
     else:
         answer_retrieving_call(request, call)
@@ -69,6 +73,7 @@ async def _on_pick_up(request: ProxyRequest, user: bytes, aor: bytes) -> None:
     request.forwarding.authenticated_caller = user
     record_route_untracked(request)
     if not await pick_up_local_call(request, aor, user):
+        request.failure_cause = causes.NO_SUCH_CALL
         request.reply(480)
 
 

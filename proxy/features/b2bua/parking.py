@@ -20,7 +20,7 @@ from proxy.dialog.deadlines import confirm_dialog_without_ack
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import dialog_key
-from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT
+from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.auth.sender import authenticate, needs_authentication
@@ -156,6 +156,7 @@ def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
     request.ensure_worker_owns_request()
     forwarding.adds_record_route = True
     if not calls.create_dialog(forwarding, 0, 0, b"") or forwarding.dialog is None:
+        request.rejected_by = REJECTED_BY_OVERLOAD_CONTROL
         request.reject(503)
     store_caller_id_headers(forwarding)
     return forwarding.dialog

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.proxy_request import is_same_tenant
 from proxy.dialog.nat import caller_nat_address
+from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.dialog.trunk import Trunk
 from proxy.errors import LockTimeout, TableFull
@@ -13,6 +14,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
+from proxy.limits import causes
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER, MAX_WATCHED_USERS
 from proxy.limits.counters import SUBSCRIPTIONS_REFUSED
 from proxy.registrar.binding import Binding
@@ -61,6 +63,7 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
     else:
         status = 0 if aor else 404
     if status:
+        request.failure_cause = causes.FORBIDDEN_TARGET if status == 403 else causes.UNKNOWN_USER
         request.reply(status)
         return True
     seconds, trunk = requested_expires(message), request.forwarding.find_sender_trunk()
@@ -100,6 +103,7 @@ def _reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) ->
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
     request.worker.log.warning("subscription rejected", watched=aor, watcher=watcher, source=source, reason=error)
+    request.rejected_by = REJECTED_BY_OVERLOAD_CONTROL
     request.reply(503, headers=b"Retry-After: 60\r\n")
 
 

@@ -27,7 +27,9 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.request import ServerRequest
 from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST
 from proxy.dialog.remote_phones import RemotePhone
+from proxy.limits import causes
 from proxy.registrar.lookup import Target, lookup, target_for
 from proxy.registrar.second_flow import find_second_flow
 from proxy.sip.header_ids import RECORD_ROUTE, ROUTE
@@ -271,6 +273,7 @@ async def _run_operation(
     handler: Callable[..., Coroutine[Any, Any, None]] | None, arguments: list[bytes], request: ProxyRequest
 ) -> None:
     if handler is None or request.method != "INVITE":
+        request.rejected_by = REJECTED_BAD_REQUEST
         request.reply(501)
     else:
         await handler(request, *arguments)
@@ -292,4 +295,5 @@ async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
         return
     outcome = await request.relay(targets, silence=request.worker.dns_failover_timeout_s) if targets else None
     if outcome is None or (outcome.status >= 300 and outcome.response is None and not request.cancelled):
+        request.failure_cause = causes.CONNECTION_CLOSED
         request.reply(STATUS_FLOW_FAILED)

@@ -39,6 +39,7 @@ from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import encrypt_dialog_ids_in_header
 from proxy.features.uac.byes import find_initial_invites_of_dialog
+from proxy.limits import causes
 from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
@@ -136,6 +137,7 @@ def reject_unauthorized_pickup(request: ProxyRequest, pickup_user: User | None, 
         return True
     if allow_anyone or _may_pick_up(request, pickup_user):
         return False
+    request.failure_cause = causes.FORBIDDEN_TARGET
     request.reply(403)
     return True
 
@@ -202,6 +204,7 @@ async def _pick_up_by_forking_invite(request: ProxyRequest, call: DialogView, us
     await request.pause(_PAUSE_DURING_PICKUP_S)
     _send_to_ringing_call(request, call, user or message.from_uri, contact, nat_address, replaces_headers)
     await request.pause(_PICKUP_TIMEOUT_S)
+    request.failure_cause = causes.NO_SUCH_CALL
     request.reply(480)  # no effect if the phone has cancelled its call
 
 

@@ -198,10 +198,7 @@ class StirShakenCallState(TimerOwner):
 
 
 class StirShaken(Feature):
-    """One worker's STIR/SHAKEN signing and verification services, and the INVITEs that use them.
-
-    A reload replaces the services but keeps the state of the calls that are being set up.
-    """
+    """One worker's STIR/SHAKEN signing and verification services, and the INVITEs that use them."""
 
     def __init__(self) -> None:
         self.signers: dict[str, AuthenticationService] = {}  # by key name; "" for the default key

@@ -173,7 +173,7 @@ def snapshot(world: World) -> tuple[object, ...]:
     layer = world.layer
     states = [
         (transaction.state, transaction.datagram, transaction.transaction_user is None)
-        for transaction in layer.all_transactions()
+        for transaction in layer.server_transactions.all_entries() + layer.client_transactions.all_entries()
     ]
     counts = [world.counters.get(counters.shm_column_for_counter(at)) for at in range(len(counters.COUNTER_NAMES))]
     records = world.dialog_table.scan(0, 100)[0] if world.dialogs else []

@@ -373,7 +373,10 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     )
     bench.respond(486)
     bench.receive(response_message(486))
-    assert (TransactionCensus(bench.layer).pending_count, len(bench.layer.all_transactions())) == (0, 2)
+    assert (
+        TransactionCensus(bench.layer).pending_count,
+        len(bench.layer.server_transactions) + len(bench.layer.client_transactions),
+    ) == (0, 2)
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])

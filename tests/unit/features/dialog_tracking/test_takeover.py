@@ -198,7 +198,7 @@ def test_node_that_loses_the_address_has_no_further_effect(node: Node, user: str
     before = node.dialog.encoded_record, calls_on(node, "north")
     assert node.set_active(False) + node.advance(250) == []
     assert (node.dialog.encoded_record, calls_on(node, "north")) == before
-    assert not node.world.layer.all_transactions()
+    assert len(node.world.layer.server_transactions) == len(node.world.layer.client_transactions) == 0
 
 
 def test_timer_that_fires_before_the_next_poll_has_no_effect(node: Node) -> None:
