@@ -86,7 +86,7 @@ def _kill_and_start_relay(office: Office) -> None:
     assert office.relay.process is not None
     office.relay.process.kill()
     office.relay.process.wait()
-    office.relay.__enter__()
+    office.relay.start()
 
 
 def _restart_relay(office: Office) -> None:

@@ -62,6 +62,12 @@ def is_reinviting(call: Dialog) -> bool:
     return move is not None and call.store.wall_ms < move.reinviting_until_ms
 
 
+def has_party_moved(dialog: Dialog) -> bool:
+    """Return True if a party may already use the call's new session, which must therefore stay."""
+    move = load_move(dialog)
+    return move is not None and move.moved_parties != 0
+
+
 def request_move(call: Dialog, wanted: MediaMove) -> bool:
     """Store that a call has to move, which restarts a move in progress. Return False if that is not stored."""
     is_new = not call.media_move

@@ -3,6 +3,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.media.anchoring cimport MediaAnchor
 from proxy.features.media.commands cimport RelayLeg
+from proxy.features.media.sdp_rewrite cimport rewrite_sdp
 from proxy.features.media.session cimport sender_receiver_tags
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message

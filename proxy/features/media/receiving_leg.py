@@ -9,6 +9,7 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.commands import RelayLeg
+from proxy.features.media.sdp_rewrite import rewrite_sdp
 from proxy.features.media.session import Link, sender_receiver_tags
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -80,8 +81,8 @@ def _pass_relay(
     is_last = hop_index + 1 == len(receiver.relay_hops)
     leg = RelayLeg(receiver_tag, sender_tag, receiver.address if is_last else None, hop.link)
     leg.via_branch, leg.rejected_offer_count = receiver.via_branch, receiver.rejected_offer_count
-    media.rewrite_sdp(
-        hop.dialog, in_call, leg, partial(_on_relay_passed, worker, receiver, message, callback, hop_index)
+    rewrite_sdp(
+        media, hop.dialog, in_call, leg, partial(_on_relay_passed, worker, receiver, message, callback, hop_index)
     )
 
 

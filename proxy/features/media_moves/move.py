@@ -178,7 +178,8 @@ class MoveRun:
         if now < self._reconnect_at_ms and any(map(self._is_disconnected, conversation.parties)):
             return False
         sessions = conversation.sessions
-        if self._move.moved_parties or all(session.offerer_tag and session.answerer_tag for _, session in sessions):
+        is_idle = all(session.offerer_tag and session.answerer_tag for _, session in sessions)
+        if is_idle or self._move.reinviting_until_ms:  # the pending offer is that of an interrupted attempt
             self._busy_until_ms = 0
         elif not self._busy_until_ms:
             is_urgent = self._move.cause != BY_COMMAND

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor_request_media
-from proxy.features.media.anchoring import MAX_RELAY_ATTEMPTS, MediaAnchor
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.relays import RETRANSMIT_INTERVALS_S
+from proxy.features.media.sdp_rewrite import MAX_RELAY_ATTEMPTS
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from tests.support.features.fake_media_relay import (
     INACTIVE,

@@ -110,6 +110,16 @@ def test_transfer(office, reason, status, is_during_transfer):
     office.assert_connected(alice, carol.call if status == 200 else bob)
 
 
+def test_move_waits_for_a_reinvite_that_follows_the_answer(office):
+    """PJSIP sends one to settle on a single codec."""
+    alice, bob = connect(office, status=180)
+    office.expected_warnings.add("media relay returned an error")
+    bob.endpoint.reinvite_status = 100
+    office.restart_relay(), bob.respond(200), alice.hold(False), office.wait(1), bob.respond(200), office.wait(3)
+    assert count_invites(alice, bob) == 2
+    office.assert_connected(alice, bob)
+
+
 def test_recording_continues_in_a_second_file(office):
     office.anchor_options = {"record": True}
     calls = connect(office)

@@ -1,0 +1,89 @@
+"""A running server moves calls between real rtpengines, and their RTP follows."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+
+from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
+from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.phone import Phone, hang_up
+from tests.support.servers.rtp import RtpEndpoint, relay_settings
+
+pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]
+
+POLICY = """
+import sipherd
+
+@sipherd.on_request("REGISTER")
+def register(request):
+    request.save()
+
+@sipherd.on_request("INVITE")
+def call(request):
+    request.anchor_media(codecs=("PCMA",))
+    request.relay(request.lookup())
+"""
+
+
+def accept_offer(phone, rtp, payload_type):
+    invite = phone.expect(method="INVITE")
+    assert re.search(rf"RTP/AVP[ \d]* {payload_type}\b", invite.body)
+    rtp.set_remote_from_sdp(invite)
+    phone.respond(invite, 200, "OK", body=rtp.sdp.replace("AVP 0 8", f"AVP {payload_type}"))
+    return invite
+
+
+def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
+    (tmp_path / "policy.py").write_text(POLICY)
+    with ExitStack() as stack:
+        relays = [stack.enter_context(each) for each in (Rtpengine(tmp_path), Rtpengine(tmp_path, SECOND_RELAY_HOST))]
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(*relays) + "handover = true\n"))
+        alice, bob = (stack.enter_context(Phone(user, (server.host, server.port))) for user in ("alice", "bob"))
+        speaker, listener, rebound = endpoints = [RtpEndpoint(mark) for mark in (b"a", b"b", b"b")]
+        for rtp in endpoints:
+            stack.callback(rtp.sock.close)
+        bob.register()
+        alice.send(invite := alice.build_invite("bob", body=speaker.sdp.replace("AVP 0 8", "AVP 0")))
+        call = invite, accept_offer(bob, listener, 8), alice.acknowledge(invite)
+        bob.expect(method="ACK")
+        first, second = relays if relays[0].active_call_ids() else relays[::-1]
+
+        def expect_move(relay):
+            for phone, rtp, payload_type in ((bob, listener, 8), (alice, speaker, 0)):
+                accept_offer(phone, rtp, payload_type)
+                phone.expect(method="ACK")
+                assert rtp.to[0] == relay.host
+            assert wait_until(lambda: {"url": f"udp:{relay.address}", "calls": 1, "moving": 0} in list_calls(), 20)
+            assert wait_until(lambda: listener.next_type() < 0, 20, 0)
+            assert wait_until(lambda: speaker.send_rtp() or listener.next_type() == 8, 20, 0)
+
+        list_calls = partial(server.ctl, "rtpengine_calls")
+        assert server.ctl("rtpengine_move", url=f"udp:{first.address}")["moving"] == 1
+        expect_move(second)
+        assert wait_until(lambda: not first.active_call_ids(), 20)
+        refused = server.run_command("ctl", "-c", str(server.config_path), "rtpengine_move", second.address)
+        assert "no other rtpengine" in refused.stderr
+        server.ctl("rtpengine_enable", url=first.address, enable="1")
+        assert server.ctl("rtp_relay_update", engine="rtpengine", new_node=f"udp:{first.address}") == "OK"
+        expect_move(first)
+        first.freeze()
+        expect_move(second)
+
+        wait_until(listener.send_rtp, 4.5, 0.05)  # rtpengine learns addresses freely for three seconds
+        rebound.to = listener.to
+        assert wait_until(lambda: rebound.send_rtp() or speaker.send_rtp() or rebound.next_type() == 8, 20, 0)
+        hang_up(alice, alice, bob, call)
+        assert wait_until(lambda: (tmp_path / "cdr").exists() and (tmp_path / "cdr").stat().st_size, 20, 0.1)
+        media = json.loads((tmp_path / "cdr").read_text())["media"]
+        assert [move["cause"] for move in media["moves"]] == ["command", "command", "relay_unreachable"]
+        assert media["seconds_without_relay"] > 0.7
+        assert (
+            "without a media relay"
+            in server.run_command("ctl", "-c", str(server.config_path), "history", "alice").stdout
+        )
