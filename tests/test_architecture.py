@@ -484,6 +484,12 @@ def test_compiled_classes_declare_their_fields():
                 assert not missing, f"{path.relative_to(ROOT)} lacks fields of {name}: {missing}"
 
 
+def test_only_the_dialog_package_touches_the_encoded_dialog_record():
+    """See rule R33."""
+    sources = [path for package in ("proxy", "workers") for path in (ROOT / package).rglob("*.py")]
+    assert {path.parent for path in sources if ".encoded_record" in path.read_text()} == {ROOT / "proxy/dialog"}
+
+
 def test_no_module_imports_from_a_test_module():
     """Definitions that several test modules need belong in tests/support."""
     for path, imported in imports_from_tests():

@@ -401,6 +401,18 @@ def test_bye_from_callee_implies_call_was_answered(trackers, status, at_ms):
     assert (record.answered_ms, record.ended_ms) == (at_ms, at_ms)
 
 
+def test_update_returns_its_result_only_if_it_was_written(trackers):
+    dialog, table = trackers.create(), trackers.table
+    with pytest.raises(AttributeError, match="only in"):
+        dialog.end_code = 486
+    table.lock_stripe(table.hash_key(dialog.key) & table.lock_stripe_mask)
+    assert (dialog.update(add_flags, 1), dialog.commit_failed, dialog.flags) == (None, True, 0)
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(dialog.key)))
+    assert (dialog.update(lambda call: not add_flags(call, 1)), dialog.commit_failed, dialog.flags) == (None, False, 0)
+    assert trackers.other.get_dialog(dialog.key).update(add_flags, 2)
+    assert (dialog.update(add_flags, 1), dialog.flags) == (True, 3), "the other process's change is kept"
+
+
 def test_write_blocked_by_busy_lock_is_retried(trackers):
     dialog = trackers.create()
     store, table = trackers.one.store, trackers.table
