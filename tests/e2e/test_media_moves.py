@@ -21,11 +21,11 @@ POLICY = """
 import sipherd
 
 @sipherd.on_request("REGISTER")
-def register(request):
+async def register(request):
     request.save()
 
 @sipherd.on_request("INVITE")
-def call(request):
+async def call(request):
     request.anchor_media(codecs=("PCMA",))
     request.relay(request.lookup())
 """
