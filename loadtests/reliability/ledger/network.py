@@ -57,6 +57,7 @@ class UserAgentEventLoop:
                 self.scheduler.now = time.monotonic()  # late timers must not record a time in the past
                 self.scheduler.run_until(self.scheduler.now)
                 for key, _ in ready:
+                    self.scheduler.now = time.monotonic()
                     key.data()
 
     def run_during(self, blocking_function: Callable[[], Result]) -> Result:

@@ -34,6 +34,8 @@ from loadtests.reliability.silence.deployment import AnchoringPair, LongCalls, a
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _CALLS_PER_SECOND: Final = 80
+_MAX_CALLS_IN_SETUP: Final = 50
+_CALL_KINDS: Final = ("local", "incoming", "local", "mobile")
 _OBSERVATION_S: Final = 6.0  # at least, after the fault
 _TIMEOUT_S: Final = 40.0
 # by name: the relays that each node uses, and the fault
@@ -56,6 +58,10 @@ def _has_audio(call: Call, since: float) -> bool:
     return len(streams) == 2 and streams[0].hears(streams[1], since) and streams[1].hears(streams[0], since)
 
 
+def _has_moved(call: Call) -> bool:
+    return all(len(stream.destinations) > 1 for stream in _list_streams(call))
+
+
 class _Trial:
     """One fault, with the calls that it strikes."""
 
@@ -71,12 +77,18 @@ class _Trial:
         parties.run_during(lambda: pair.start(2 * count))
         if has_second_relay:
             parties.run_during(lambda: pair.enable_second_relay(False))
-        for index in range(count):
-            kind = ("local", "incoming", "local", "mobile")[index % 4]
-            parties.scheduler.call_later(index / _CALLS_PER_SECOND, self._traffic.start_call, [kind])
+        self._place_calls(count, [])
         parties.run_until(lambda: len(self._calls) == count)
         self._expect_audio("before")
         parties.run_during(lambda: pair.enable_second_relay(True) if has_second_relay else time.sleep(1.5))
+
+    def _place_calls(self, count: int, pending: list[Call]) -> None:
+        """Start calls until there are `count`, with a limited number in setup."""
+        pending = [call for call in pending if not (call.problems or (call.caller and call.caller.invite_final_status))]
+        if len(pending) < _MAX_CALLS_IN_SETUP:
+            pending.append(self._traffic.start_call([_CALL_KINDS[len(self._calls) % len(_CALL_KINDS)]]))
+        if len(self._calls) < count:
+            self._parties.scheduler.call_later(1 / _CALLS_PER_SECOND, self._place_calls, count, pending)
 
     def measure(self, inject: Callable[[AnchoringPair], None]) -> LoadTestJsonReport:
         """Inject the fault, and return the silence that it has caused."""
@@ -89,14 +101,14 @@ class _Trial:
         streams = [_list_streams(call) for call in self._calls]
         seconds = [count_silence_s([stream.reception for stream in both], period) for both in streams]
         return {
-            "moved": sum(all(len(set(stream.destinations)) > 1 for stream in both) for both in streams),
+            "moved": sum(map(_has_moved, self._calls)),
             "median_silence_s": round(median(seconds), 2),
             "longest_silence_s": round(max(seconds), 2),
             "load_average": round(os.getloadavg()[0], 1),
         }
 
-    def end_calls(self) -> None:
-        """Hang up, and compare the CDRs with what the parties have seen."""
+    def end_calls(self) -> LoadTestJsonReport:
+        """Hang up, compare the CDRs with what the parties have seen, and return the silence that they state."""
         files, excused = [node.cdr_file for node in self._pair.nodes], [(0.0, float("inf"))]  # silence is measured
         for index, call in enumerate(self._calls):
             self._parties.scheduler.call_later(index / _CALLS_PER_SECOND / 2, self._traffic.end_call, call)
@@ -108,6 +120,13 @@ class _Trial:
             self.violations.append(audit.Violation(f"{verdict.cdrs_dropped_by_merge} calls have two CDRs"))
         if any(node.count_tracebacks() for node in self._pair.nodes):
             self.violations.append(audit.Violation("a node has logged a bug"))
+        media = {
+            self._traffic.find_call_by_dialled_uri(x["callee"]): x.get("media") or {} for x in audit.read_cdrs(files)
+        }
+        unmarked = [call for call in self._calls if _has_moved(call) and not media.get(call, {}).get("moves")]
+        self.violations += [audit.Violation("the CDR does not show the move", call) for call in unmarked]
+        stated_s = [media.get(call, {}).get("seconds_without_relay", 0) for call in self._calls]
+        return {"median_in_cdrs_s": round(median(stated_s), 2)}
 
     def _expect_audio(self, when: str) -> None:
         since = time.monotonic()
@@ -125,7 +144,7 @@ def _run_trial(args: argparse.Namespace, directory: Path, fault: str, transport:
         trial = _Trial(pair, parties)
         trial.establish_calls(args.calls, relays == "shared")
         figures = trial.measure(inject)
-        trial.end_calls()
+        figures |= trial.end_calls()
     parties.print_traces(trial.violations[:3])
     return {"calls": args.calls, "packet_interval_s": interval_s, **figures, "violations": len(trial.violations)}
 

@@ -87,5 +87,5 @@ def _scan_flows(table: SharedHashTable) -> Iterator[list[tuple[bytes, bytes]]]:
 
 def _list_parties(records: list[tuple[bytes, bytes]], is_emergency: bool) -> Iterator[Party]:
     for call in (DialogView(key, payload) for key, payload in records if is_valid_dialog_record(payload)):
-        if call.is_live and bool(call.get_optional_field(b"sos")) == is_emergency:
+        if call.is_live and bool(call.emergency_mark) == is_emergency:
             yield from (call.caller, *call.callees)
