@@ -55,7 +55,7 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
-from proxy.features.topology_hiding.session_timers import store_sent_sdp
+from proxy.features.topology_hiding.session_timers import leave_refreshes_to_parties, store_sent_sdp
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.features.uac.dialog_client import ResponseHandler, via_branch_hash_input
 from proxy.features.uac.dialog_requests import InDialogSender
@@ -333,9 +333,10 @@ class BridgeManager(BridgedCalls):
             partner.from_caller = not partner.from_caller
             partner.on_target_refresh(contact, nat_address, b"", b"")
 
-    def store_exchanged_sdp(self, dialog: Dialog, request: Message, response: Message) -> None:
-        """Store the SDP that each party received in a bridged request and its 2xx."""
+    def on_session_updated(self, dialog: Dialog, request: Message, response: Message) -> None:
+        """Note what a relayed request and its 2xx have changed: the refresher, and the SDP of bridged parties."""
         partner = self.find_dialog_bridged_to(dialog)
+        leave_refreshes_to_parties(self.worker, [dialog] if partner is None else [dialog, partner], request, response)
         if partner is not None:
             store_sent_sdp(dialog.recipient(), extract_sdp(request))
             store_sent_sdp(partner.recipient(), extract_sdp(response))

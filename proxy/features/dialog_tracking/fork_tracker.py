@@ -20,6 +20,7 @@ from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
+    FLAG_HAS_SESSION_TIMER,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
@@ -129,8 +130,8 @@ class ForkTracker(ForkObserver):
             if to_gateway and not has_reached_recipient(forwarding, dialog, branch):
                 return
             self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
-            if dialog.has_bridge_state():
-                self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
+            if dialog.has_bridge_state() or dialog.has_flag(FLAG_HAS_SESSION_TIMER):
+                self.bridged_calls.on_session_updated(dialog, forwarding.message, message)
         if dialog.has_flag(FLAGS_NEEDING_STORED_SDP):
             sender = dialog.sender() if dialog.has_leg() else dialog.find_party(message.to_tag, True)
             if sender is not None:

@@ -3,6 +3,8 @@
 A leg has a session timer only if its party asks for one. If the party is the refresher, any
 re-INVITE or UPDATE that it sends refreshes the session. If this server is the refresher, it
 generates its own refresh requests.
+
+In other calls the parties refresh each other. This server only takes over where a transfer has made it the refresher.
 """
 
 from __future__ import annotations
@@ -176,7 +178,7 @@ def negotiate_session_timers_in_2xx(
 
 
 def on_2xx_to_own_reinvite(worker: WorkerContext, party: Party, response: Message) -> None:
-    """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
+    """Start or restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
     timer = session_timer_of(party)
     session_timer = parse_session_timer(response, b"uac")
     if timer is not None:
@@ -184,15 +186,31 @@ def on_2xx_to_own_reinvite(worker: WorkerContext, party: Party, response: Messag
         store_session_timers(
             worker, party.dialog, {party.is_caller: new_timer if timer.refresh_method else session_timer}
         )
+    elif session_timer is not None and session_timer.refresh_method:
+        store_session_timers(worker, party.dialog, {party.is_caller: session_timer})
+
+
+def leave_refreshes_to_parties(worker: WorkerContext, calls: list[Dialog], request: Message, response: Message) -> None:
+    """Stop refreshing a call, or two bridged ones, if a relayed request and its 2xx have agreed on a session timer.
+
+    Otherwise this server's next refresh would relieve a party of refreshes that its peer is waiting for.
+    """
+    if not response.has(SESSION_EXPIRES) or _TIMER_OPTION_TAG not in map(bytes.lower, request.values(SUPPORTED)):
+        return
+    if any(is_dialog_in_b2bua_mode(call) for call in calls):  # the headers have not passed from end to end
+        return
+    for call in calls:
+        store_session_timers(worker, call, {True: None, False: None})
 
 
 def _store_bridged_leg_session_timer(worker: WorkerContext, dialog: Dialog | None, timer: SessionTimer | None) -> None:
     """Store `timer` as the session timer of the one party that is left in the bridged call `dialog`.
 
-    Do nothing unless the call is bridged and in B2BUA mode.
+    Outside B2BUA mode, only a timer that this server must refresh is stored.
     """
     bridge = None if dialog is None else dialog.bridge
-    if dialog is not None and bridge is not None and is_dialog_in_b2bua_mode(dialog):
+    must_refresh = timer is not None and timer.refresh_method
+    if dialog is not None and bridge is not None and (must_refresh or is_dialog_in_b2bua_mode(dialog)):
         store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
 
@@ -220,7 +238,7 @@ def store_session_timers(worker: WorkerContext, dialog: Dialog, timers_by_leg: d
 
 
 def store_sent_sdp(party: Party, sdp: bytes) -> None:
-    """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
+    """Store the SDP last sent to a party, so that a session refresh can repeat it.
 
     See RFC 4028 §7.4. SDP sent to the caller is stored as the callee's SDP, and vice versa.
     """
@@ -229,5 +247,5 @@ def store_sent_sdp(party: Party, sdp: bytes) -> None:
         peer.sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
         return True
 
-    if sdp and is_dialog_in_b2bua_mode(party.dialog):
+    if sdp and (party.dialog.has_flag(FLAG_HAS_SESSION_TIMER) or is_dialog_in_b2bua_mode(party.dialog)):
         party.other.update(assign)

@@ -26,9 +26,9 @@ class SessionTimerTransfer(RandomTransfer):
     session.
     """
 
-    def __init__(self, directory, policy, has_relay: bool = False) -> None:
+    def __init__(self, directory, policy, has_relay: bool = False, is_b2bua: bool = True) -> None:
         async def b2bua_policy(request) -> None:
-            if request.method == "INVITE" and not request.in_dialog:
+            if is_b2bua and request.method == "INVITE" and not request.in_dialog:
                 request.stand_between()
             await policy(request)
 
@@ -209,6 +209,35 @@ def test_refresh_of_bridged_leg_without_update_repeats_last_sdp(tmp_path, renego
     harness.accept("103", sdp_with_new_port("103"))
     harness.send(harness.carrier, harness.carrier.ack(harness.carrier.final_response()))
     assert_refreshed(harness, "carrier", "103")
+
+
+@pytest.mark.parametrize("has_relay", [False, True])
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_server_refreshes_in_place_of_transferor_until_new_peer_does(tmp_path, has_relay, is_hidden):
+    """Asterisk with `timers = always` keeps its timer, although the server's re-INVITE has none."""
+
+    async def policy(request) -> None:
+        if request.method == "REFER":
+            request = await request.transfer()
+        if has_relay and not request.in_dialog:
+            assert anchor_request_media(request)
+        if is_hidden and request.method == "INVITE" and not request.in_dialog:
+            request.hide()
+        elif not request.in_dialog:
+            request.record_route()
+        await policies.relay_all(request)
+
+    harness = SessionTimerTransfer(tmp_path, policy, has_relay, is_b2bua=False)
+    harness.respond("103")
+    harness.accept("carrier", SDP_BY_PARTY["carrier"]), harness.advance()
+    for _ in range(2):
+        assert_refreshed(harness, "carrier")
+    target, lines = harness.target, f"{SDP}|Supported: timer|Session-Expires: 90"
+    harness.send(target, target.in_dialog("INVITE", headers=lines, body=sdp_with_new_port("103")))
+    harness.accept("carrier", SDP_BY_PARTY["carrier"])
+    harness.send(target, target.ack(target.final_response()))
+    assert target.final_response().named(b"Session-Expires")
+    assert harness.methods_after(45) == []
 
 
 def test_refresh_does_not_undo_next_transfer(tmp_path):
