@@ -40,7 +40,7 @@ audec_format s16
 audio_buffer 20-160
 rtp_ports {rtp}-{rtp_end}
 rtp_stats yes
-jitter_buffer_delay 1-5
+jitter_buffer_delay {jitter_buffer}
 net_interface {bare}
 module_path {modules}
 module g711.so
@@ -109,6 +109,7 @@ class Baresip:
         transport: str = "udp",
         server_host: str = "",
         more: str = "",
+        has_jitter_buffer: bool = True,
     ) -> None:
         if not shutil.which("baresip"):
             raise AssertionError("baresip is missing: apt-get install baresip (./test does it)")
@@ -131,6 +132,7 @@ class Baresip:
                 tone=directory / "tone.wav",
                 rtp=rtp,
                 rtp_end=rtp + 19,
+                jitter_buffer="1-5" if has_jitter_buffer else "0-0",
                 modules=MODULES,
                 ctrl=self.ctrl_port,
                 directory=directory,

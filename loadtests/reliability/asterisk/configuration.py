@@ -37,7 +37,7 @@ VARIANTS: Final[dict[str, dict[str, str]]] = {
         "from_domain =": f"from_user = {ACCOUNT}\nfrom_domain =",
     },
     "direct_media": {
-        "direct_media = no": "direct_media = yes\ntimers = always\ntrust_id_inbound = yes",
+        "direct_media = no": "direct_media = yes\ntimers = always\ntimers_sess_expires = 90\ntrust_id_inbound = yes",
         "${PJSIP_DIAL_CONTACTS(${EXTEN})}": "PJSIP/${EXTEN}",
         "max_contacts = 3": "max_contacts = 1",
     },

@@ -150,6 +150,8 @@ class Deployment:
                 password=PASSWORD,
                 transport=transport,
                 server_host=server,
+                # When Asterisk changes bridges, RTP sequence numbers may jump back. The buffer would drop the rest.
+                has_jitter_buffer=False,
             )
             self._stack.callback(phone.stop)
             phone.wait_registered()

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 from urllib.parse import quote
 
-from loadtests.nodes.servers import DOMAIN, wait_for
+from loadtests.nodes.servers import DOMAIN, wait_for, wait_until
 from loadtests.phones.phone import WAIT_TIMEOUT_S
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.asterisk.configuration import ACCOUNT, DID, EXTENSIONS, FORWARDED_DID, LANDLINE
@@ -244,6 +244,20 @@ def call_mailbox(site: Deployment) -> None:
     phone.wait_event("CALL_CLOSED")
 
 
+def outlast_session_timer(site: Deployment) -> None:
+    """The party that refreshed Asterisk's session transfers the call to a phone without session timers."""
+    target = site.phones[0]
+    with site.desk_phone() as desk:
+        call = desk.new_dialog(EXTENSIONS[3])
+        assert desk.request(call, "INVITE", "Supported: timer\r\nSession-Expires: 90;refresher=uac\r\n").status == 200
+        assert desk.request(call, "REFER", f"Refer-To: <sip:{target.user}@{DOMAIN}>\r\n").status == 202
+        accept(target)
+        desk.expect("NOTIFY", "SIP/2.0 200")
+        desk.request(call, "BYE")
+    assert not wait_until(lambda: not site.asterisks[0].count_channels(), 95, 5), "the session has expired"
+    target.command("hangup")
+
+
 # -- failover of sipherd -----------------------------------------------------------------------------------------------
 
 
@@ -253,7 +267,10 @@ def fail_over(site: Deployment) -> None:
     connect(caller, callee)
     _cut_power(site)
     check_audio(caller, callee)
-    hang_up(callee, caller)
+    if site.set_up.variant == "tcp_listener":  # as the manual warns, Asterisk has lost its connection to the caller
+        hang_up(caller, callee)
+    else:
+        hang_up(callee, caller)
     CALL_SCENARIOS[site.set_up.role][0](site)
 
 
@@ -291,6 +308,8 @@ def list_final_scenarios(site: Deployment) -> list[Scenario]:
     """Return the scenarios that run once, after the calls."""
     role, _, transport = site.set_up
     scenarios: list[Scenario] = [busy_lamp, drain, wrong_password] if role == "edge" else []
+    if site.set_up == ("voicemail", "direct_media", "tcp"):  # once, because it is slow
+        scenarios.append(outlast_session_timer)
     if transport == "udp":
         scenarios.append(fail_over)
     elif role in ("edge", "pool"):
