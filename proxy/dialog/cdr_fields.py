@@ -70,7 +70,7 @@ class CallDetailRecord(TypedDict):
     cause: NotRequired[str]
     """[Why the call failed](trouble.md#causes). An answered call has one only after a fault, such as `no_ack`."""
     media: NotRequired[dict[str, Any]]
-    """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS; also moves between relays."""
+    """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS; also relay changes."""
     forks: NotRequired[list[Any]]
     """If several branches of a forked call answered: `callee_tag`, `destination`, `answer` and
     `end` of each callee after the first."""

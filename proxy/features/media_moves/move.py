@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.next_hop.leg_route import find_closed_flow, route_to_party
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import EndReason
@@ -260,7 +261,8 @@ class MoveRun:
 
     def _on_offer_done(self, index: int, moved_before: int, offer: MoveOffer) -> None:
         if not offer.is_accepted:
-            self._move.moved_parties = moved_before
+            if offer.status != STATUS_TIMEOUT:  # the party may have accepted, and its 2xx gone to another node
+                self._move.moved_parties = moved_before
             self._on_offer_failed(index, offer)
             return
         self._offers.append(offer)

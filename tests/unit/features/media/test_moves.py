@@ -120,6 +120,18 @@ def test_move_waits_for_a_reinvite_that_follows_the_answer(office):
     office.assert_connected(alice, bob)
 
 
+@each_party
+def test_party_whose_answer_is_lost_is_not_left_on_a_deleted_session(office, party):
+    calls = connect(office)
+    office.expected_warnings.add("cannot move media")
+    phone = calls[party].endpoint
+    send, phone.network = phone.network, lambda *_: None
+    office.start_move("command"), office.wait(30)
+    phone.network = send
+    office.wait(6)
+    office.assert_connected(*calls)
+
+
 def test_recording_continues_in_a_second_file(office):
     office.anchor_options = {"record": True}
     calls = connect(office)
