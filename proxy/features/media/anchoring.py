@@ -56,6 +56,8 @@ class MediaAnchor:
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
+        if is_media_anchored(dialog) and load_media_session(dialog).sdp_by_tag:
+            return True  # the policy runs again (rule R22), and a party already has this session's addresses
         session.allows_handover = "yes" if self.allows_handover else ""
         return bool(dialog.update(_put_media_session, session.encode()))
 

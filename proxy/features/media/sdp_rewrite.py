@@ -69,7 +69,10 @@ def rewrite_sdp(
         callback(cached)
     else:
         rewrite = PendingSdpRewrite(media, current_dialog, message, text, callback, receiver)
-        rewrite.send_sdp_to_relay(session)
+        if session.has_branch(receiver.via_branch) and receiver.sender_tag in session.sdp_by_tag:
+            rewrite.repeat_offer(session)
+        else:
+            rewrite.send_sdp_to_relay(session)
 
 
 def _on_message_without_sdp(media: MediaAnchor, dialog: Dialog, session: MediaSession, message: Message) -> None:
@@ -122,6 +125,27 @@ class PendingSdpRewrite:
         self.relay_selector: GatewaySelector | None = None  # relays left to fail over to
         self.is_offer_replayed = False  # True if this answer goes to a session that the answerer has not been offered
         self.is_subsequent_offer = False  # True for a new offer in an established session
+
+    def repeat_offer(self, session: MediaSession) -> None:
+        """Send the offer of a resumed branch, after checking that the relay still has the session.
+
+        The offer would recreate a lost session with new ports, which the callee ignores in a retransmitted INVITE.
+        So that INVITE keeps the stored SDP, and the call moves when it is answered.
+        """
+
+        def on_response(response: NgResponse | None) -> None:
+            dialog = self.media_anchor.reload_dialog(self.dialog)
+            if dialog is None or not is_media_anchored(dialog):
+                self.callback(None)
+            elif response is None or is_unknown_session(response):
+                self.callback(session.sdp_by_tag[self.receiver.sender_tag].rewritten_sdp)
+            else:
+                self.dialog = dialog
+                self.send_sdp_to_relay(load_media_session(dialog))
+
+        session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
+        query: dict[str, BencodeValue] = {"command": "query", "call-id": session_id}
+        self.media_anchor.relay_client.send_command(session.relay_name, query, on_response, True)
 
     def send_sdp_to_relay(self, session: MediaSession) -> None:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""

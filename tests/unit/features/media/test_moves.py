@@ -10,6 +10,8 @@ import pytest
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.ended_call import build_call_history_entry
+from proxy.features.dialog_tracking.takeover import CallSetupFailover
+from proxy.features.media.anchoring import load_media_session
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from workers.settings.storage import DialogSettings
 
@@ -86,6 +88,22 @@ def test_ringing_call_moves_when_it_is_answered(office, reason, status, has_offe
     office.start_move(reason), office.wait(ringing_s), calls[1].respond(200), office.wait(2)
     office.assert_connected(*calls)
     assert finish(office, calls[0])["media"].get("seconds_without_relay", 0) < 2
+
+
+@pytest.mark.parametrize("fault", ["none", "restart", "crash"])
+@pytest.mark.parametrize(("status", "has_offer"), [(180, True), (183, True), (183, False)])
+def test_ringing_call_that_is_resumed_before_the_loss_is_noticed(office, fault, status, has_offer):
+    CallSetupFailover(office.world.core, 1)
+    calls = connect(office, status=status, has_offer=has_offer)
+    office.expected_warnings |= {"media relay returned an error", "media relay is down"}
+    if fault != "none":
+        office.restart_relay()
+    if fault == "crash":
+        office.unreachable_relays.add(load_media_session(*office.dialogs()).relay_name)
+    office.restart_worker(), CallSetupFailover(office.world.core, 2).resume_orphaned_calls()
+    office.wait(3), calls[1].respond(200), office.wait(3)
+    office.assert_connected(*calls)
+    assert bool(office.dialogs()[0].media_summary) == (fault != "none")
 
 
 @each_reason
