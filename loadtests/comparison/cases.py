@@ -1,4 +1,4 @@
-"""The benchmark cases. Each has a server set-up, a load, and the highest acceptable ratio of
+"""The benchmark cases. Each has a server set-up, a load, and a goal for the ratio of
 sipherd's CPU time to Kamailio's.
 """
 
@@ -26,7 +26,7 @@ class BenchmarkCase:
     server_setup_variant: str  # a variant of the set-up, or ""
     load_generator_mode: str  # mode of the load generator, or of `run_tcp_tls_benchmark`
     generator_options: GeneratorOptions
-    max_cpu_ratio: float  # the highest acceptable ratio to Kamailio
+    goal: float  # the ratio to Kamailio that we aim for; see regression.py
     phone_count: int = PHONE_COUNT
 
     @property
@@ -138,8 +138,8 @@ MINIMAL_CONFIG_CASES: Final = {
     ),
 }
 STREAM_TRANSPORT_CASES: Final = {
-    mode.replace(" ", "-"): BenchmarkCase(title, "minimal", "streams", mode, (), max_cpu_ratio)
-    for mode, title, max_cpu_ratio in (
+    mode.replace(" ", "-"): BenchmarkCase(title, "minimal", "streams", mode, (), goal)
+    for mode, title, goal in (
         ("tls memory", "Idle TLS connection, in kB", 0.5),
         ("tcp refresh", "REGISTER refresh over TCP", 0.75),
         ("tls refresh", "REGISTER refresh over TLS", 0.75),

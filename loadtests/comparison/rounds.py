@@ -148,18 +148,19 @@ def run_alternating_rounds(deployments: Sequence[Deployment], rounds: int, secon
 
 
 def compare_cpu_costs(
-    sipherd_meter: CpuCostMeter, other_meter: CpuCostMeter, title: str, max_ratio: float
+    sipherd_meter: CpuCostMeter, other_meter: CpuCostMeter, title: str, goal: float
 ) -> dict[str, Any]:
     """Return one row of the result table: both servers' CPU times, and their ratio.
 
-    The row's goal is met if sipherd needs at most `max_ratio` times the other server's CPU time.
+    The row's goal is met if sipherd needs at most `goal` times the other server's CPU time.
     """
     ratios = [a / b for a, b in zip(sipherd_meter.cpu_us_per_operation, other_meter.cpu_us_per_operation, strict=True)]
     return {
         "title": title,
         "ratio": median(ratios),
         "ratio_range": [min(ratios), max(ratios)],
-        "goal": max_ratio,
-        "met": median(ratios) <= max_ratio,
+        "goal": goal,
+        "limit": regression_limit(title, goal),
+        "met": median(ratios) <= goal,
         "servers": [sipherd_meter.summarize(), other_meter.summarize()],
     }

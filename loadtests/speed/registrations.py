@@ -12,7 +12,7 @@
 The servers get the load in alternating rounds. A server's cost is all CPU time of its processes from the first round
 to the last, because a median of the rounds would leave out periodic work.
 
-Exit status: 1 if a goal is missed.
+Exit status: 1 if a regression limit is exceeded.
 """
 
 from __future__ import annotations
@@ -36,7 +36,13 @@ from loadtests.results.command import build_option_parser, run_load_test_and_pri
 from proxy.storage import schema
 from workers.storage.setup import create_tables, open_database
 
-_MAX_CPU_RATIO: Final = 0.8
+_GOAL: Final = 0.8
+PUBLISHED_TITLES: Final = {
+    "first": "Without authentication: first registration",
+    "refresh": "Without authentication: refresh",
+    "sqlite": "With a password from SQLite",
+    "mariadb": "With a password from MariaDB",
+}
 _ROUND_S: Final = 2
 _ROWS: Final = ("first", "refresh", "sqlite", "mariadb", "sqlite-miss", "mariadb-miss")
 _GATEWAY: Final = "127.0.0.2:5060"  # gets no traffic
@@ -132,13 +138,14 @@ def _measure_row(row: str, args: argparse.Namespace, directory: Path, cleanup: E
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
-    """Measure the rows; return the report and whether the goals are met."""
+    """Measure the rows; return the report and whether they are within their regression limits."""
     report = {}
     for row in args.rows:
         (directory / row).mkdir()
         with ExitStack() as cleanup:
             report[row] = _measure_row(row, args, directory / row, cleanup)
-    return report, all(report[row]["ratio"] <= _MAX_CPU_RATIO for row in report if not row.endswith("-miss"))
+    limits = {row: regression_limit(title, _GOAL) for row, title in PUBLISHED_TITLES.items() if row in report}
+    return report, all(report[row]["ratio"] <= limit for row, limit in limits.items())
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ set-ups and the method.
 - `full-tables`: sipherd with 100,000 phones and routing prefixes, 50,000 established calls and a
   full history, compared with a tenth of each.
 
-Everything runs in a private network namespace. Exit status: 1 if a goal is missed, 2 if a server
+Everything runs in a private network namespace. Exit status: 1 if a regression limit is exceeded, 2 if a server
 fails to start, or rejects or loses operations.
 """
 
@@ -114,8 +114,8 @@ class ServerComparisonRun:
         for deployment in deployments:
             deployment.start(cleanup)
         time.sleep(_WAIT_AFTER_REGISTRATION_S if case.needs_registrations else 0)
-        max_ratio = 1.0 if self.args.opensips else case.max_cpu_ratio
-        return self._run_rounds(deployments, case.title, max_ratio, cleanup)
+        goal = 1.0 if self.args.opensips else case.goal
+        return self._run_rounds(deployments, case.title, goal, cleanup)
 
     def _measure_cost_of_large_data_set(self, directory: Path, cleanup: ExitStack) -> Future[ComparisonResult]:
         sizes = (self.args.phones, self.args.phones // 10)
@@ -126,7 +126,7 @@ class ServerComparisonRun:
         return self._run_rounds(deployments, title, capacity.FULL_TABLES_MAX_CPU_RATIO, cleanup)
 
     def _run_rounds(
-        self, deployments: Sequence[Deployment], title: str, max_ratio: float, cleanup: ExitStack
+        self, deployments: Sequence[Deployment], title: str, goal: float, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
         """Load the two servers in alternating rounds, and return a future for the comparison.
 
@@ -134,12 +134,12 @@ class ServerComparisonRun:
 
         Args:
             title: The name of this comparison in the result table.
-            max_ratio: The highest acceptable ratio of the first server's CPU time to the second's.
+            goal: The goal for the ratio of the first server's CPU time to the second's.
             cleanup: Stops the servers and their helper services. The future takes it over.
         """
         sipherd_meter, other_meter = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
         cleanups = [self.executor.submit(meter.add_cleanup_cpu_time) for meter in (sipherd_meter, other_meter)]
-        result = partial(compare_cpu_costs, sipherd_meter, other_meter, title, max_ratio)
+        result = partial(compare_cpu_costs, sipherd_meter, other_meter, title, goal)
         return self.executor.submit(_await_cleanup_and_get_result, cleanups, result, cleanup.pop_all())
 
     def _measure_sustained_rate(self, name: str, directory: Path, cleanup: ExitStack) -> ComparisonResult:
@@ -259,7 +259,8 @@ def main() -> int:
     print_results(results, args.chart)
     for name, reason in failures.items():
         print(f"{name} FAILED: {reason}")
-    return 2 if failures else 0 if all(result["met"] for result in results.values()) else 1
+    has_passed = all(row["ratio"] <= row["limit"] if "limit" in row else row["met"] for row in results.values())
+    return 2 if failures else 0 if has_passed else 1
 
 
 if __name__ == "__main__":

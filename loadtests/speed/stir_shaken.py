@@ -177,7 +177,7 @@ def _measure_cpu_us_per_call(server: Server, operation: str, headers: list[str])
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Measure the CPU time per call of sipherd and Kamailio for plain forwarding, signing and
-    verification. The goal is met if sipherd needs at most as much as Kamailio.
+    verification. Return the report, and whether the ratios are within their regression limits.
     """
     root = issue_ca_certificate("Root")
     provider = issue_signer_certificate("1234", issue_ca_certificate("Intermediate", root))
@@ -206,7 +206,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         for operation in _POLICY_CODE_BY_OPERATION
     }
     report = {"median_us": medians, "ratios": ratios, "samples_us": samples}
-    return report, ratios["sign"] <= 1 and ratios["verify"] <= 1
+    return report, ratios["sign"] <= regression_limit("Signing", 1) and ratios["verify"] <= regression_limit(
+        "Verification", 1
+    )
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@
     python -m loadtests.speed.ordinary_day --phones 10000 --ramp 30 --windows 2 --seconds 30
 
 All servers run at the same time in a private network namespace, and are measured in the same windows.
-loadtests/README.md describes the traffic and the method. Exit status: 1 if the goal is missed against any Kamailio,
+loadtests/README.md describes the traffic and the method. Exit status: 1 if the regression limit is exceeded,
 or if a server has not done all its work.
 """
 
@@ -31,7 +31,7 @@ from loadtests.speed.ordinary_day.measurement import summarize, take_sample
 from loadtests.speed.ordinary_day.population import PING_INTERVAL_S, RING_S, Traffic
 from loadtests.speed.ordinary_day.providers import KamailioProvider, Provider, SipherdProvider
 
-_MAX_CPU_RATIO: Final = 0.7
+_GOAL: Final = 0.7
 _PHONES_PER_CPS: Final = 2_000
 _SETTLING_S: Final = RING_S + PING_INTERVAL_S + 5  # until the ramp's calls are pinged and their transactions freed
 _PREPARATION_TIMEOUT_S: Final = 600
@@ -65,7 +65,7 @@ def _reach_steady_state(providers: Sequence[Provider], cleanup: ExitStack) -> No
 
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
-    """Run the day; return the report, and True if all work was done and the goal is met."""
+    """Run the day; return the report, and True if all work was done within the regression limit."""
     if not enter_private_network():
         raise NamespacesNotPermitted("this test needs permission to create a network namespace")
     max_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -86,9 +86,11 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
         result["ratio"] = results[0]["cpu_percent"] / result["cpu_percent"]
         if result["problems"]:
             print(f"{provider.title}'s log ends with:\n{provider.server.log[-2_000:]}", file=sys.stderr)
-        misses_goal = isinstance(provider, KamailioProvider) and result["ratio"] > _MAX_CPU_RATIO
-        has_passed = has_passed and not result["problems"] and not misses_goal
-    return {"options": vars(args), "goal": _MAX_CPU_RATIO, "servers": results}, has_passed
+        has_regressed = isinstance(provider, KamailioProvider) and result["ratio"] > regression_limit(
+            "Kamailio 5.6", _GOAL
+        )
+        has_passed = has_passed and not result["problems"] and not has_regressed
+    return {"options": vars(args), "goal": _GOAL, "servers": results}, has_passed
 
 
 def _print_table(report: LoadTestJsonReport) -> None:

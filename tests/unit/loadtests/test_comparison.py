@@ -67,16 +67,16 @@ def compare(*servers: Any) -> dict[str, Any]:
     ours, theirs = run_alternating_rounds(servers, 5, 2.0)
     ours.add_cleanup_cpu_time()
     theirs.add_cleanup_cpu_time()
-    return compare_cpu_costs(ours, theirs, "Trunk", 0.7)
+    return compare_cpu_costs(ours, theirs, "Other", 0.7)
 
 
 def test_deferred_work_counts_and_idle_time_between_rounds_does_not(clock):
     result = compare(SimulatedServer(clock, "a", 40, later_us=50), SimulatedServer(clock, "b", 190))
     assert result["met"]
     assert report.format_cpu_time_table([result]).splitlines() == [
-        "| Set-up | a, µs | b, µs | Ratio | Goal | Failed operations |",
-        "|---|---|---|---|---|---|",
-        "| Trunk | 100 (100-100) | 200 (200-200) | 0.50 (0.50-0.50) | 0.7 | 0; 0 |",
+        "| Set-up | a, µs | b, µs | Ratio | Goal | Limit | Failed operations |",
+        "|---|---|---|---|---|---|---|",
+        "| Other | 100 (100-100) | 200 (200-200) | 0.50 (0.50-0.50) | 0.7 | 0.7 | 0; 0 |",
     ]
 
 
@@ -110,3 +110,15 @@ def test_variants_of_the_tutorials_policy_can_be_derived():
     compile(policy, "routing.py", "exec")
     assert "request.anchor_media()" in policy
     assert "relay_to(request.routes())" in policy
+
+
+def test_each_published_benchmark_finds_its_regression_limit():
+    cases = [*VOIP_PROVIDER_BENCHMARKS.values(), *PROVIDER_TLS_CASES.values()]
+    for title in (
+        *(case.title for case in cases),
+        *PUBLISHED_TITLES.values(),
+        "Kamailio 5.6",
+        "Signing",
+        "Verification",
+    ):
+        assert 0.1 < published_ratio(title) < regression_limit(title, 0) < 3, title
