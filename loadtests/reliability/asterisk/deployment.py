@@ -85,7 +85,7 @@ class Deployment:
         self.asterisks: list[Asterisk] = []
         self.phones: list[Baresip] = []
         self.network = stack.enter_context(NamespaceNetwork(_OFFICE))
-        self.pair = _Pair(self.network, directory, uses_keepalived=False)
+        self.pair = _Pair(self.network, directory, uses_keepalived=False, relays="none")
         stack.callback(self.pair.close)
         self._add_addresses()
         with self.network.enter_namespace(PHONES_NAMESPACE):
