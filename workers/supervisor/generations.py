@@ -41,6 +41,7 @@ _GENERATION_CLOSE_TIMEOUT_S: Final = 2.0
 # added to Timer C: time an answered or cancelled call still needs
 _DRAIN_TIME_BEYOND_TIMER_C_S: Final = 60.0
 _WORKER_HANDOVER_POLL_INTERVAL_S: Final = 0.002
+_WORKER_START_POLL_INTERVAL_S: Final = 0.05  # a worker that is ready also wakes the supervisor
 WORKER_DRAIN_POLL_INTERVAL_S: Final = 0.1
 
 
@@ -122,6 +123,8 @@ class RollingWorkerRestart:
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
         if self.starting_generation is not None:
+            if self.starting_generation.state is WorkerGenerationState.PREPARING:
+                return now + _WORKER_START_POLL_INTERVAL_S
             return now + _WORKER_HANDOVER_POLL_INTERVAL_S
         return now + WORKER_DRAIN_POLL_INTERVAL_S if self.draining_generations else NO_DEADLINE
 
