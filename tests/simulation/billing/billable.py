@@ -52,7 +52,7 @@ class BillableLeg:
 
     def __init__(self, leg: Leg, deliveries: list[Delivery]) -> None:
         self.leg, self._deliveries = leg, deliveries
-        own = [each for each in deliveries if each.party is leg.agent and self._belongs_to_leg(each.message)]
+        own = [each for each in deliveries if each.party is leg.agent and self._belongs_to_leg(each)]
         own = [each for each in own if each.time >= leg.final_response_at]
         self._sent = [each for each in own if each.is_from_party]
         self._received = [each for each in own if not each.is_from_party]
@@ -72,9 +72,12 @@ class BillableLeg:
         has_fault = any(each.fault or each.message.status >= 300 for each in self._sent)
         return not has_fault and self.leg.end_cause in ("BYE", "own BYE")
 
-    def _belongs_to_leg(self, message: ReceivedSipMessage) -> bool:
-        tags = {self.leg.local_tag, self.leg.to_header.rpartition("tag=")[2]}
-        return {message.tag("from"), message.tag("to")} == tags
+    def _belongs_to_leg(self, delivery: Delivery) -> bool:
+        """Compare the tags in their order, because a carrier may be at both ends of a call."""
+        message = delivery.message
+        local, remote = ("to", "from") if delivery.is_from_party == bool(message.status) else ("from", "to")
+        tags = self.leg.local_tag, self.leg.to_header.rpartition("tag=")[2]
+        return (message.tag(local), message.tag(remote)) == tags
 
     def _find_end(self) -> Interval:
         ended_at = self.leg.ended_at
