@@ -22,6 +22,7 @@ from proxy.sip.grammar cimport (
     PRINTABLE_CHARS,
     TOKEN_CHARS,
     Bytes,
+    contains_text,
     slice_bytes,
     find_byte,
     header_id_at,
@@ -251,7 +252,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
 cdef inline bint may_need_route_repair(Fork fork, bytes data, Branch branch) except -1:
     """Return True if `restore_record_route` may change a response."""
     cdef bytes own_route = fork.worker.server_identity.record_route_prefix(branch.listener, branch.target.our_name)
-    return own_route not in data and (fork.is_in_dialog or b";k=" in data)
+    return not contains_text(data, own_route) and (fork.is_in_dialog or contains_text(data, b";k="))
 
 
 cdef inline void record_header_line(

@@ -72,7 +72,7 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
 
 def _set_nat_address(forwarding_state: ForwardingState, target: Target) -> None:
     dialog = forwarding_state.dialog
-    if dialog is not None and dialog.has_leg() and is_same_user_host_and_port(dialog.recipient().contact, target.uri):
+    if dialog is not None and dialog.has_leg():
         _lead_to_party(forwarding_state.worker, target, dialog.recipient())
     if not target.received and forwarding_state.flow_tokens:
         target.received = forwarding_state.nat_address_from_flow_token(target.uri)
@@ -82,8 +82,10 @@ def _set_nat_address(forwarding_state: ForwardingState, target: Target) -> None:
 
 
 def _lead_to_party(worker: WorkerContext, target: Target, party: Party) -> None:
-    target.received = party.nat_address
-    _lead_to_device(target, find_moved_party(worker, party))
+    nat_address, device = party.nat_address, find_moved_party(worker, party)
+    if (device is not None or nat_address) and is_same_user_host_and_port(party.contact, target.uri):
+        target.received = nat_address
+        _lead_to_device(target, device)
 
 
 def _lead_to_device(target: Target, device: Binding | None) -> None:

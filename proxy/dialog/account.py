@@ -31,9 +31,10 @@ def extract_user_at_host(uri: bytes) -> bytes:
 
 def _find_end_of_user_at_host(data: bytes, offset: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
-    host_end = offset
-    while host_end < end and data[host_end] != ord(";") and data[host_end] != ord("?"):
-        host_end += 1
+    host_end = find_byte(data, offset, end, ord(";"))
+    end = end if host_end < 0 else host_end
+    host_end = find_byte(data, offset, end, ord("?"))
+    host_end = end if host_end < 0 else host_end
     port_start = host_end
     while port_start > offset and 48 <= data[port_start - 1] <= 57:
         port_start -= 1

@@ -183,7 +183,7 @@ class Dialog(DialogView):
     def commit_change(self, change: Callable[..., Result], arguments: tuple[Any, ...], retries: bool) -> Result | None:
         """Run and commit a change. One in this package may return the whole new record as a bytearray."""
         assert not self.is_writable, "updates cannot be nested"
-        is_behind = bool(self.store.commit_retry_queue) and not self._write_queued_changes()
+        is_behind = len(self.store.commit_retry_queue) > 0 and not self._write_queued_changes()
         self.commit_failed = False
         for _ in range(MAX_COMMIT_ATTEMPTS):
             before = self.encoded_record
@@ -193,9 +193,9 @@ class Dialog(DialogView):
             self.is_writable = True
             try:
                 result = change(*arguments)
-                if not result and is_behind:  # it may apply after the queued changes
-                    break
                 if not result:
+                    if is_behind:  # it may apply after the queued changes
+                        break
                     return None
                 draft: bytearray = result if isinstance(result, bytearray) else mutable_copy(self.encoded_record)
             finally:

@@ -103,6 +103,11 @@ cdef extern from *:
         uint64_t a = 0, b = 0;
         size_t remaining = length;
         seed ^= k0;
+        for (; remaining > 128; remaining -= 128, p += 128) {
+            #pragma GCC unroll 8
+            for (int i = 0; i < 128; i += 16)
+                seed = shm_mix(shm_read64(p + i) ^ k1, shm_read64(p + i + 8) ^ seed);
+        }
         for (; remaining > 16; remaining -= 16, p += 16)
             seed = shm_mix(shm_read64(p) ^ k1, shm_read64(p + 8) ^ seed);
         if (remaining >= 8) {

@@ -78,7 +78,7 @@ class DialogTable(FileBackedHashTable):
         early = active = 0
         stripe = cython.declare(cython.uint)
         for stripe in range(self.lock_stripe_mask + 1):
-            line = self.stripe_lock_offset(stripe)
+            line = self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
             gauge_sum = self.arena.u64(line + _DIALOG_COUNTS_OFFSET_IN_STRIPE)
             early += gauge_sum & _DIALOG_COUNT_MASK
             active += gauge_sum >> 16

@@ -34,7 +34,7 @@ class LocationTable(FileBackedHashTable):
         contacts = 0
         stripe = cython.declare(cython.uint)
         for stripe in range(self.lock_stripe_mask + 1):
-            line = self.stripe_lock_offset(stripe)
+            line = self.lock_stripes_offset + stripe * _CACHE_LINE_BYTES
             gauge_sum = self.arena.u64(line + _BINDING_COUNTS_OFFSET_IN_STRIPE)
             users -= gauge_sum // _COUNT_INCREMENT_PER_UNREGISTERED_AOR
             contacts += gauge_sum % _COUNT_INCREMENT_PER_UNREGISTERED_AOR

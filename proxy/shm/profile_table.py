@@ -314,6 +314,8 @@ class DialogProfileTable:
         entry_index = cursor
         end = min(cursor + limit, self.profile_entry_capacity)
         hashes = self.arena.copy(_KEY_HASH_ARRAY_OFFSET + 4 * cursor, 4 * (max(end, cursor) - cursor))
+        if hashes == bytes(len(hashes)):  # most of the table is unused
+            entry_index = max(end, cursor)
         while entry_index < end:
             if get_u32(hashes, 4 * (entry_index - cursor)):
                 offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
@@ -464,6 +466,8 @@ class DialogProfileTable:
         hashes = self.arena.copy(_KEY_HASH_ARRAY_OFFSET + 4 * start_index, 4 * before_wrap)
         if before_wrap < _MAX_PROBES_FOR_PROFILE_ENTRY:
             hashes += self.arena.copy(_KEY_HASH_ARRAY_OFFSET, 4 * (_MAX_PROBES_FOR_PROFILE_ENTRY - before_wrap))
+        if hash32 & 0xFF not in hashes:
+            return _NO_PROFILE_ENTRY
         p = hashes
         for step in range(_MAX_PROBES_FOR_PROFILE_ENTRY):
             if get_u32(p, 4 * step) == hash32 and self._entry_has_key(start_index + step & mask, key, hash32):

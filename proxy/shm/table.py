@@ -295,8 +295,8 @@ class SharedHashTable(HashChains):
 
     @property
     def live_record_count(self) -> int:
-        """The number of records, without the tombstones that give way to new records."""
-        return self.count
+        """The number of records, without the tombstones that give way to new records. Inexact after a crash."""
+        return self.arena.u64(_RECORD_COUNT_OFFSET) if self.is_below_capacity else self.count
 
     @property
     def page_fill_level(self) -> float:

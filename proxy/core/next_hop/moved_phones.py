@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cython
+
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
@@ -17,6 +19,11 @@ from proxy.registrar.lookup import has_tls_transport, is_sips
 from proxy.sip.address import Address, parse_hostport_with_uri_params
 from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
+
+if cython.compiled:
+    from cython.cimports.proxy.sip.grammar import contains_text
+else:
+    from proxy.sip.grammar import contains_text
 
 
 def read_location_record(worker: WorkerContext, uri: bytes) -> bytes:
@@ -50,13 +57,15 @@ def find_moved_phone(worker: WorkerContext, user_uri: bytes, contact: bytes, add
     Without a dialog record the age of `address` is unknown, so it counts for as long as a binding has it.
     """
     record = read_location_record(worker, user_uri)
-    if not record or address in record:
+    if not record or contains_text(record, address):
         return None
     return _find_new_binding(worker, record, user_uri, contact, (address,), 0)
 
 
 def _may_have_moved(record: bytes, address: bytes) -> bool:
-    return len(record) > 0 and (MOVES_FIELD in record or address not in record)
+    if not record:
+        return False
+    return contains_text(record, MOVES_FIELD) or (len(address) > 0 and not contains_text(record, address))
 
 
 def _find_new_binding(

@@ -52,21 +52,22 @@ def add_to_profile(request: ProxyRequest, name: StrOrBytes, value: StrOrBytes, l
     Return False if `limit` calls are already counted there, or if the dialog table is full. In
     that case a call with a `limit` is rejected with 503. An emergency call always passes.
     """
-    if limit is not None and request._is_emergency():
-        limit = None
     dialog = request._dialog()
     if dialog is None:
         if not track_call(request):
+            if request._is_emergency():
+                return True
             if limit is not None and not request.final_status and not admit_untracked_call(request.forwarding, True):
                 request.reject_no_capacity(503)  # the policy would report that the caller's own limit is reached
-            return request._is_emergency()
+            return False
         dialog = request._dialog()
-    if dialog is not None and (limit is None or limit > 0):
-        has_joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
-        if has_joined:
+    if dialog is not None:
+        if (limit is None or limit > 0) and dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0):
             return True
+        if limit is not None and request._is_emergency():
+            return add_to_profile(request, name, value, None)
         limit_check = request.worker.features.get(SplitBrainCallProber)
-        if limit_check is not None and limit:
+        if limit_check is not None and limit is not None and limit > 0:
             limit_check.on_limit_reached(request, as_bytes(name), as_bytes(value))
     request.rejected_by = REJECTED_BY_CALL_LIMIT + as_bytes(name)
     return False

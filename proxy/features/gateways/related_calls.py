@@ -6,9 +6,10 @@ just put a call on hold.
 
 from __future__ import annotations
 
-from zlib import crc32
+import cython
 
 from proxy.core.forwarding import ForwardingState
+from proxy.core.signing.signer import format_fixed_width_hex
 from proxy.dialog.call_index import add_label, find_labelled_call, remove_label
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
@@ -20,8 +21,12 @@ from proxy.features.topology_hiding.dialog_references import (
 )
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.sources import GatewaysBySourceAddress
+from proxy.shm.hash_functions import fnv1a, fnv1a_slice
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.sdp import parse_message_sdp
+
+if not cython.compiled:
+    from proxy.sip.grammar import find_byte
 
 
 def note_hold_state(forwarding: ForwardingState) -> None:
@@ -55,8 +60,9 @@ def find_gateway_of_related_call(
 def _hold_label(forwarding: ForwardingState) -> bytes:
     """Return a label for the sending phone. From would not do, because a callee's is whatever the PBX put into To."""
     contact = forwarding.message.header(CONTACT) or b""
-    user = contact[contact.find(b":") + 1 : contact.find(b"@")]
-    return b"held %x" % crc32(forwarding.source.host + user)
+    start, end = find_byte(contact, 0, len(contact), ord(":")) + 1, find_byte(contact, 0, len(contact), ord("@"))
+    phone = fnv1a_slice(contact, start, len(contact) if end < 0 else end, fnv1a(forwarding.source.host, 0))
+    return b"held " + format_fixed_width_hex(phone, 16)
 
 
 def _find_member_in_call(call: Dialog, members: GatewaySet, sources: GatewaysBySourceAddress) -> Gateway | None:
