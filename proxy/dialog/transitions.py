@@ -210,6 +210,9 @@ def apply_2xx_to_dialog(
     routes, event = extract_route_set_to_callee(response, dialog_id), EVENT_INVITE_2XX
     if get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:  # the dialog can no longer be revived
         return None
+    is_second_answer = p[STATE_OFFSET] == STATE_DELETED and _has_other_answered_leg(record, leg, 0)
+    if is_second_answer and _has_other_answered_leg(record, leg, LEG_FLAG_GATEWAY):
+        return None  # the CDR must keep the times that the gateway bills
     if leg >= 0:
         if p[leg + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
             event = EVENT_INVITE_2XX_AFTER_BYE
@@ -250,12 +253,24 @@ def apply_2xx_to_dialog(
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, is_cancelled)
+        if is_second_answer:
+            put_u64(draft, ANSWERED_MS_OFFSET, get_u64(record, ANSWERED_MS_OFFSET))
     if event == EVENT_INVITE_2XX_AFTER_BYE and (store.rules.replicated or callee.dialog_leg_flags & LEG_FLAG_GATEWAY):
         # The 2xx may be delayed, or a peer has seen it before. If not, the caller or this server sends BYE again.
         return apply_bye_response_to_dialog(
             immutable_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, is_cancelled
         )
     return draft
+
+
+def _has_other_answered_leg(record: bytes, own_leg: int, flags: int) -> bool:
+    """Return True if a leg with all these flags has been answered, apart from the one at the offset `own_leg`."""
+    for index in range(record[LEG_COUNT_OFFSET]):
+        leg = RECORD_HEADER_BYTES + index * LEG_HEADER_BYTES
+        has_flags = record[leg + LEG_FLAGS_OFFSET] & flags == flags
+        if leg != own_leg and has_flags and get_u64(record, leg + LEG_ANSWERED_MS_OFFSET):
+            return True
+    return False
 
 
 def _leg_contact(record: bytes, leg_offset: int) -> bytes:

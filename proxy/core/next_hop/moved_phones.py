@@ -21,7 +21,7 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
 
 if cython.compiled:
-    from cython.cimports.proxy.sip.grammar import contains_text
+    from cython.cimports.proxy.sip.grammar import contains_text  # type: ignore[import-untyped]
 else:
     from proxy.sip.grammar import contains_text
 

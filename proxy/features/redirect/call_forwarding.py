@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from proxy.core.branch import Branch
 from proxy.core.fork import Fork
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.features.toll_fraud.payers import user_for_aor
@@ -74,6 +76,7 @@ async def _route_redirected(
     forwarding.header_changes().add(b"Diversion", diversion_header)
     request.set_request_uri(new_uri)
     request.fallback_response_status, was_tracked = 0, request.dialog is not None
+    earlier_branches = [] if request.fork is None else [*request.fork.branches]
     try:
         assert request.policy is not None
         await fetch_bindings_of_new_uri(request)
@@ -90,6 +93,7 @@ async def _route_redirected(
     finally:
         request.forwarded_by, forwarding.uri_from_3xx_or_refer = forwarder, referred_uri
     if final_outcome.status >= 300:
+        _expect_late_answers(request, earlier_branches)
         _record_forwarding_user(request, b"" if forwarder is None else forwarder.aor)
         request.set_request_uri(uri)
         forwarding.pending_header_changes, forwarding.message = changes, message
@@ -97,6 +101,16 @@ async def _route_redirected(
         for header, value in [*forwarding.headers_before_rewrite.items()]:
             forwarding.rewrite_from_to_or_call_id(header, forwarding.header_changes().new_header_value(header) or value)
     return final_outcome
+
+
+def _expect_late_answers(request: ProxyRequest, earlier_branches: list[Branch]) -> None:
+    """Keep the forwarding user as the payer of the gateways that were called for it, because one may yet answer."""
+    fork, dialog = request.fork, request.dialog
+    if fork is None or dialog is None:
+        return
+    for branch in fork.branches:
+        if branch.is_gateway and branch not in earlier_branches:
+            request.worker.features[CallTracker].forks.late_answers.remember_attempt(fork, dialog, branch)
 
 
 def _message_before_media_relay(request: ProxyRequest) -> Message:

@@ -73,8 +73,14 @@ class LateAnswers:
         self._hung_up: dict[bytes, None] = {}  # Via branch and To tag
 
     def remember_attempt(self, fork: Fork, dialog: Dialog, branch: Branch) -> None:
-        """Remember a branch to a gateway that has not answered, when its call has failed or been answered."""
-        _remember(self._attempts, branch.via_branch, _attempt_of_branch(fork, dialog, branch))
+        """Remember a branch to a gateway that has not answered, when its call no longer waits for it."""
+        _remember(self._attempts, branch.via_branch, self._attempt_of_branch(fork, dialog, branch))
+
+    def _attempt_of_branch(self, fork: Fork, dialog: Dialog, branch: Branch) -> Attempt:
+        call, earlier = dialog.copy(), self._attempts.get(branch.via_branch)
+        if earlier is not None and earlier.call is not None:  # the record forgets a call forwarding that has failed
+            call.forwarded_by = earlier.call.forwarded_by
+        return Attempt(dialog.key, dialog.did, call, gateway_cdr_fields(fork.forwarding, branch.target))
 
     # -- deciding ------------------------------------------------------------------------------------------------------
 
@@ -82,7 +88,7 @@ class LateAnswers:
         """Handle a gateway's 2xx for a call that is not simply ringing. Return True if it is hung up."""
         assert branch.destination is not None
         if fork.forwarding is not None and fork.forwarding.dialog is not None:
-            attempt = _attempt_of_branch(fork, fork.forwarding.dialog, branch)
+            attempt = self._attempt_of_branch(fork, fork.forwarding.dialog, branch)
         else:
             source = fork.server_transaction.address.hostport_with_uri_params
             unknown = Attempt(fork.dialog_key, fork.dialog_id, None, self._describe_gateway(branch.destination), source)
@@ -260,10 +266,6 @@ class LateAnswers:
         )
         record.key = dialog_key(call.call_id, response.from_tag) + b"\0" + record.did.encode()
         return record
-
-
-def _attempt_of_branch(fork: Fork, dialog: Dialog, branch: Branch) -> Attempt:
-    return Attempt(dialog.key, dialog.did, dialog.copy(), gateway_cdr_fields(fork.forwarding, branch.target))
 
 
 def _can_take_answer(call: Dialog, tag: bytes, may_revive: bool, is_first_2xx: bool) -> bool:

@@ -1056,6 +1056,16 @@ def test_dialog_revived_by_late_2xx_rejoins_its_profiles(trackers):
     assert trackers.members.member_count(b"caller\0alice", 0) == 1
 
 
+@pytest.mark.parametrize("flags", [0, dialog_layout.LEG_FLAG_GATEWAY], ids=["phone", "gateway"])
+def test_second_callee_that_answers_after_the_end_does_not_erase_the_call(trackers, flags):
+    dialog = trackers.create()
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060", flags=flags)
+    dialog.store.set_time(WALL_MS + 20_000)
+    assert dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
+    dialog.on_answer(response(200, b"late"), b"s:2", b"192.0.2.3:5060")
+    assert (dialog.answered_ms, dialog.ended_ms) == (WALL_MS, WALL_MS + 20_000 if flags else 0)
+
+
 def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(trackers):
     dialog = trackers.create()
     assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408)

@@ -80,6 +80,17 @@ def test_forwarding_user_is_normalised_from_any_called_uri(kit, uri):
     assert record_of(kit).forwarded_by == b"bob@example.com"
 
 
+def test_gateway_that_answers_while_voicemail_rings_is_billed_to_forwarding_user(kit):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    out = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
+    kit.answer(out, 180)
+    while record_of(kit).forwarded_by:  # until the gateway times out
+        kit.advance(1)
+    assert [sent.message.method for sent in kit.answer(out, 200)] == ["ACK", "BYE"]
+    records = [decode_dialog_record(*row) for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]]
+    assert [record.forwarded_by for record in records if record.answered_ms] == [b"bob@example.com"]
+
+
 def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     out = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
