@@ -31,7 +31,7 @@ USED_ELSEWHERE = {
     },
     "dialog fields that are read in place, or only by tests": {
         "end_reason_text", "ended_at_ms", "identity_headers",
-        "media_relay_state", "unreachable_since",
+        "address_changes", "media_relay_state", "unreachable_since",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "setup_time",
