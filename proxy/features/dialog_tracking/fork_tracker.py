@@ -164,6 +164,8 @@ class ForkTracker(ForkObserver):
         else:
             if forwarding is not None:
                 set_callee_cdr_fields(dialog, self.trusted_addresses, forwarding, branch.target, destination, flags)
+                if branch.is_gateway and branch.failure_status and (user := self.late_answers.find_forwarder(branch)):
+                    dialog.queue_optional_field_for_next_write(b"forwarded_by", user)
             if self.stores_sdp:
                 flags |= LEG_FLAG_STORE_SDP
             remove_pending_invite_on_next_write(dialog)

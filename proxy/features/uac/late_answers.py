@@ -76,10 +76,14 @@ class LateAnswers:
         """Remember a branch to a gateway that has not answered, when its call no longer waits for it."""
         _remember(self._attempts, branch.via_branch, self._attempt_of_branch(fork, dialog, branch))
 
+    def find_forwarder(self, branch: Branch) -> bytes:
+        """Return the user whose failed call forwarding has sent a branch; empty if there is none."""
+        attempt = self._attempts.get(branch.via_branch)
+        return attempt.call.forwarded_by if attempt and attempt.call else b""
+
     def _attempt_of_branch(self, fork: Fork, dialog: Dialog, branch: Branch) -> Attempt:
-        call, earlier = dialog.copy(), self._attempts.get(branch.via_branch)
-        if earlier is not None and earlier.call is not None:  # the record forgets a call forwarding that has failed
-            call.forwarded_by = earlier.call.forwarded_by
+        call = dialog.copy()
+        call.forwarded_by = self.find_forwarder(branch) or call.forwarded_by
         return Attempt(dialog.key, dialog.did, call, gateway_cdr_fields(fork.forwarding, branch.target))
 
     # -- deciding ------------------------------------------------------------------------------------------------------

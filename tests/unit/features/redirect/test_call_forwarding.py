@@ -41,8 +41,12 @@ OUTSIDE = {"caller": "sip:+4930@carrier.example", "source": CARRIER}
 
 @pytest.fixture
 def kit(tmp_path: Path) -> PolicyKit:
+    return create_kit(tmp_path, CARRIER)
+
+
+def create_kit(tmp_path: Path, *gateways: str) -> PolicyKit:
     (tmp_path / "routing.py").write_text(POLICY)
-    members = {"north": {"uri": f"sip:{CARRIER}"}}
+    members = {name: {"uri": f"sip:{address}"} for name, address in zip(("north", "south"), gateways, strict=False)}
     policy_kit = PolicyKit(
         tmp_path / "routing.py", users={"bob": "secret"}, profiles=[], gateways={"carriers": {"members": members}}
     )
@@ -80,7 +84,7 @@ def test_forwarding_user_is_normalised_from_any_called_uri(kit, uri):
     assert record_of(kit).forwarded_by == b"bob@example.com"
 
 
-def test_gateway_that_answers_while_voicemail_rings_is_billed_to_forwarding_user(kit):
+def test_gateway_that_answers_after_the_call_has_failed_is_billed_to_forwarding_user(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     out = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
     kit.answer(out, 180)
@@ -89,6 +93,16 @@ def test_gateway_that_answers_while_voicemail_rings_is_billed_to_forwarding_user
     assert [sent.message.method for sent in kit.answer(out, 200)] == ["ACK", "BYE"]
     records = [decode_dialog_record(*row) for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]]
     assert [record.forwarded_by for record in records if record.answered_ms] == [b"bob@example.com"]
+
+
+def test_gateway_that_answers_while_voicemail_rings_is_billed_to_forwarding_user(tmp_path):
+    kit = create_kit(tmp_path, CARRIER, "192.0.2.51:5060")
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    first = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
+    second = next(sent for sent in kit.advance(5) if sent.to.hostport != first.to.hostport)
+    assert kit.answer(second, 486)[-1].to.hostport.decode() == PHONES["voicemail"]
+    assert [*map(str, kit.answer(first, 200))] == [f"{CARRIER} 200 Answer"]
+    assert record_of(kit).forwarded_by == b"bob@example.com"
 
 
 def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
