@@ -333,7 +333,8 @@ def _start_transfer(
         request.reply(202)  # already done, but the worker crashed before replying
         return None
     state = dialog.transfer
-    if state is not None and state.refer_request != refer.data:
+    # Until the sender has answered, another callee may take the call.
+    if not dialog.sender().answered_at_ms or (state is not None and state.refer_request != refer.data):
         request.reply(491)
         return None
     if state is None:
