@@ -38,6 +38,7 @@ from proxy.features.dialog_tracking.gateway_byes import (
 from proxy.features.dialog_tracking.gateway_legs import (
     exhausts_cseq,
     identify_sender,
+    poses_as_gateway,
     route_by_record,
 )
 from proxy.features.dialog_tracking.setup_state import (
@@ -227,7 +228,7 @@ class CallTracker(DialogObserver):
         failure response cannot have that entry, because it repeats the Route headers of the INVITE.
         """
         dialog = forwarding_state.dialog
-        if dialog is None:
+        if dialog is None or (not dialog.from_caller and poses_as_gateway(forwarding_state, dialog)):
             return
         # Only a peer can have seen a 2xx that is not in the record. Otherwise the caller has made the ACK up.
         is_proof = not dialog.has_gateway() or (
