@@ -43,6 +43,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot reach a peer, or is not synchronised."
+      - alert: SipherdFailoverNotReady
+        expr: sipherd_failover_ready == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "A failover would not succeed. Run `sipherd ctl cluster_status` on {{ $labels.instance }}."
       - alert: SipherdCertificateExpiring
         expr: sipherd_certificate_days_left < 14 and sipherd_certificates > 0
         for: 5m

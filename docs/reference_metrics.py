@@ -71,7 +71,7 @@ def _collect() -> Iterator[Metric]:
     child.tables.task_statistics = TaskStatistics.create(None, 1)
     child.tables.task_statistics.claim_row("task")
     row: dict[str, object] = defaultdict(int)
-    row.update(databases=[row], clusters=[row], status=row, peers=[row])
+    row.update(databases=[row], clusters=[row], status=row, peers=[row], failover=row)
     gateway = MagicMock()
     gateway.name = "gateway"
     with patch.multiple(

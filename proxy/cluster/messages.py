@@ -168,6 +168,7 @@ class FrameKind(IntEnum):
     DROP_CREDENTIALS_ACK = 25
     HISTORY_EVENT_BATCH = 26
     HEALTH = 30
+    NODE_REPORT = 31
 
 
 class HelloMessage(NamedTuple):

@@ -34,6 +34,7 @@ MAX_BREADTH: Final = 60  # RFC 5393 §5.3.3.1
 MAX_SPIRALS: Final = 8  # times one request may spiral through this server
 MAX_HEADER_OR_URI_PARAMS: Final = 64  # parameters per header value or URI
 MAX_DNS_RECORDS: Final = 8  # targets tried per SRV result, and addresses per target
+MAX_DNS_ADDRESSES: Final = 64  # of a gateway's host name, as its sources or its pool
 MAX_DNS_NAME_BYTES: Final = 253
 MAX_MEMOIZED_INPUT_BYTES: Final = 512  # longest text that is cached for reuse
 MAX_DNS_CACHE_ENTRIES: Final = 4_096  # cached DNS results

@@ -240,6 +240,10 @@ class NatPingScheduler:
         if socket not in self.listeners and (flow := find_second_flow(payload, contact, now)) is not None:
             socket, received, counts_misses = flow.socket, flow.received, False
         listener = self.listeners.get(socket, -1)
+        if listener < 0 and (
+            self.cluster is None or self.cluster.local_node_id == get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+        ):
+            listener, counts_misses = self._find_readdressed_listener(socket), False
         address = None if listener < 0 else _parse_udp_address(received)
         if address is None:  # connections have their own keepalive
             return
@@ -255,6 +259,18 @@ class NatPingScheduler:
         if self.advertised_addresses:
             socket = self.advertised_addresses[listener].hostport
         pings.append((self._build_options(contact, socket, ping_id, call_id), address, listener))
+
+    def _find_readdressed_listener(self, socket: bytes) -> int:
+        """Return the listener behind NAT that has the port and IP version of a former one, or -1.
+
+        A restarted container has a new local address, but the phones still see the advertised one.
+        """
+        port = socket[socket.rfind(b":") :]
+        for name, listener in self.listeners.items() if self.advertised_addresses else ():
+            is_similar = name.endswith(port) and name.startswith(b"[") == socket.startswith(b"[")
+            if is_similar and self.advertised_addresses[listener].hostport != name:
+                return listener
+        return -1
 
     def _on_unresponsive(
         self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed_pings: int, now: int

@@ -24,6 +24,7 @@ impaired{cause="provisioning"}                   0     1     ProvisioningOutdate
 database_up{database="0"}                        1     0     DatabaseDown
 cluster_synced                                   1     0     ClusterDegraded
 peer_up{peer="2"}                                1     0     ClusterDegraded
+failover_ready                                   1     0     FailoverNotReady
 certificates                                     1
 certificate_days_left                            14    13    CertificateExpiring
 certificate_days_left                            14    0     CertificateExpiring CertificateExpired

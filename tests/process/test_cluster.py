@@ -29,6 +29,7 @@ from tests.process.cluster_harness import (
     status,
 )
 from tests.support.servers.process_harness import Server, is_alive, wait_for
+from workers.clusterer.keys import generate_key_pair
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
@@ -84,6 +85,8 @@ def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
         lambda: two.log if "cluster connection rejected" in two.log else ""
     )
     wait_for(lambda: "this node is refused by=2" in intruder.log)
+    wait_for(lambda: "node 1 has another key" in str(two.ctl("cluster_status")["Failover"]["problems"]))
+    wait_for(lambda: "rejects this node's key" in status(intruder)["nodes"]["node 2"])
     register(intruder, "mallory")
     assert peer_of(intruder)["link_state"] == "Down"
     assert intruder.stop() == 0
@@ -91,6 +94,25 @@ def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
     register(one, "alice")
     wait_for(lambda: has_binding(two, "alice"))
     assert not has_binding(two, "mallory")
+
+
+def test_nodes_report_whether_a_failover_would_succeed(pair, tmp_path):
+    def start(number, key):
+        peers = f'1 = "tcp://localhost:{pair.port}", {pair.url(2)}'
+        return pair.node(number, peers, f'shared_key = true\nkey_file = "{tmp_path / key}"').start()
+
+    def failover():
+        return one.ctl("cluster_status")["Failover"]
+
+    for key in ("right", "wrong"):
+        generate_key_pair(tmp_path / key)
+    one, two = start(1, "right"), start(2, "wrong")
+    wait_for(lambda: "node 2 seems to connect with a wrong key" in str(failover()["problems"]))
+    assert "no reachable node is active" in str(failover()["problems"])
+    assert two.stop() == 0
+    start(2, "right").ctl("clusterer_shtag_set_active", "vip")
+    wait_for(lambda: failover()["ready"])
+    assert [member["role"] for member in failover()["members"]] == ["standby", "active"]
 
 
 # -- commands -------------------------------------------------------------------------------------

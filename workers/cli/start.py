@@ -14,7 +14,7 @@ from typing import NoReturn
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessSpec, set_process_title
-from workers.settings.file import load_config
+from workers.settings.file import UnavailableAddressError, load_config
 from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.policy_script import run_script
 from workers.settings.sections import Config
@@ -45,7 +45,8 @@ def run(file: Path) -> int:
     try:
         config = _config_before_failed_upgrade() or load_config(file)
     except ConfigError as error:
-        error.exit_status = ExitStatus.BAD_CONFIGURATION
+        is_temporary = isinstance(error, UnavailableAddressError)
+        error.exit_status = ExitStatus.BIND_FAILED if is_temporary else ExitStatus.BAD_CONFIGURATION
         raise
     return start_server(config)
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import zmq
 from zmq.utils import z85
+from zmq.utils.monitor import parse_monitor_message
 
 from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
 from proxy.cluster.frames import FRAME_HEADER_BYTES
@@ -44,6 +45,7 @@ _SEND_FAILURE_TIME_UNSET: Final = -1
 _MONITORED_SOCKET_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
+_WRONG_KEY_ERRORS: Final = (zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 
 ZmqSocket = zmq.Socket[bytes]
 
@@ -140,7 +142,7 @@ class ClusterBus:
         self.traffic_counters: Counter[str] = Counter()
         self._rejected_addresses: list[str] = []
         self._secret_key = secret_key
-        self._public_key = derive_public_key(secret_key) if secret_key is not None else ""
+        self.public_key = derive_public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
         self._dealer_sockets: dict[tuple[int, int], ZmqSocket] = {}
         # time at which `ClusterBus.reopen_failed_connections` first saw the failure
@@ -197,7 +199,7 @@ class ClusterBus:
         socket.setsockopt(zmq.CONNECT_TIMEOUT, _CONNECT_TIMEOUT_MS)
         if self._secret_key is not None and peer.public_key is not None:
             socket.curve_serverkey = peer.public_key.encode()
-            socket.curve_publickey = self._public_key.encode()
+            socket.curve_publickey = self.public_key.encode()
             socket.curve_secretkey = self._secret_key.encode()
         # a unique name, because that of a just closed monitor is still in use
         self._created_socket_monitor_count += 1
@@ -336,8 +338,10 @@ class ClusterBus:
             if rejected_address and len(self._rejected_addresses) < MAX_LOGGED_REJECTED_ADDRESSES:
                 self._rejected_addresses.append(rejected_address)
         for monitor in self._socket_monitors:
-            while monitor in ready_sockets and _receive_nowait(monitor):
+            while monitor in ready_sockets and (event := _receive_nowait(monitor)):
                 self.traffic_counters["refused_connections"] += 1
+                if parse_monitor_message(event)["value"] in _WRONG_KEY_ERRORS:
+                    self.traffic_counters["wrong_keys"] += 1
 
         for monitor, node in self._auth_monitors.items():
             while monitor in ready_sockets and _receive_nowait(monitor):

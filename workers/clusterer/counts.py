@@ -29,6 +29,7 @@ from proxy.subscriptions.site_calls import CALL_STATE_PROFILES
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
 from workers.settings.replicated_data import CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS_RATE_LIMITS
+from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 
 COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, about 2 ms of work
@@ -50,7 +51,7 @@ class CallAndRateCountReplicator:
         tables, config = process_context.tables, process_context.config
         contents = {item.id: config.replicated_data_kinds(item) for item in config.cluster.clusters}
         self._clusters = clusters
-        self._sites = {item.id: list(item.homes.values()) for item in config.cluster.clusters}  # lists of node IDs
+        self.set_sites(config)
         self._rate_limit_table = tables.rate_limits
         self._counters = tables.process_table.counters(process_context.process_table_row)
         self._rate_limit_cluster_ids = [
@@ -70,6 +71,10 @@ class CallAndRateCountReplicator:
             self._local_profile_counts = LocalDialogProfileCounts(tables.dialog_profiles, active_call_counter)
         profile_names = config.dialog.profiles + config.dialog.profiles_no_value
         self._profile_names = {*BUILTIN_PROFILES, *CALL_STATE_PROFILES, *(name.encode() for name in profile_names)}
+
+    def set_sites(self, config: Config) -> None:
+        """Store which nodes of each cluster share a SIP address."""
+        self._sites = {item.id: list(item.homes.values()) for item in config.cluster.clusters}
 
     def publish_local_counts(self, now: int) -> None:
         """Pass this node's rate-limit and dialog profile counts to the clusters, which send them to

@@ -24,6 +24,7 @@ from workers.clusterer.message_relays import DatabaseSyncRelay, HistoryEventForw
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.poller import ZmqEpollPoller
+from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
@@ -139,8 +140,8 @@ class ClustererProcess:
         )
         self.node_list_loader = NodeListLoader(self.cluster_topology, self.command_executor)
         self.command_executor.node_list_reload_callback = self.node_list_loader.reload
-        self.status_reporter = ClusterStatusReporter(self.cluster_topology, self.command_executor.error_by_command_id)
         self.sharing_tag_manager = SharingTagManager(process_context, self.clusters_by_id)
+        self.status_reporter = self._create_status_reporter()
         self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(process_context, self.clusters_by_id)
         self.replication_loop_pacer = ReplicationThrottle()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
@@ -163,6 +164,10 @@ class ClustererProcess:
             self.command_executor.replay_saved_commands()
         process_context.reload_prepare_callback = self.prepare_reload
 
+    def _create_status_reporter(self) -> ClusterStatusReporter:
+        readiness = FailoverReadiness(self.cluster_topology, self.sharing_tag_manager.list_local_virtual_ips)
+        return ClusterStatusReporter(self.cluster_topology, self.command_executor.error_by_command_id, readiness)
+
     def _register_fds_with_pollers(self, process_context: ChildProcessContext) -> None:
         """Register the file descriptors that wake or stop this process."""
         for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
@@ -181,6 +186,7 @@ class ClustererProcess:
 
         def commit() -> None:
             self.cluster_topology.peer_public_keys = dict(cluster.peer_keys)
+            self.syncer_of_profile_and_rate_counts.set_sites(process_context.config)
             if nodes is not None:
                 self.command_executor.discard_saved_remove_node_commands()
             self.cluster_topology.set_nodes(self.cluster_topology.nodes if nodes is None else nodes)
@@ -301,6 +307,7 @@ class ClustererProcess:
             self.publisher_of_dialog_sync_state.tick(now, wall_ms())
             self.relay_for_history_events.send_queued_events()
             self.credential_invalidator.retransmit_unacknowledged(now)
+            self.cluster_topology.follow_peer_names()
             self.bus.reopen_failed_connections(now)
             self.status_reporter.tick(now, wall_ms())
 

@@ -15,6 +15,8 @@ from proxy.errors import ShmError
 from proxy.limits import counters as counter_ids
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.handover import NodeHealthGossip
+from workers.clusterer.link_faults import LinkDiagnosis
+from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTHIER_NODE_ID
@@ -63,7 +65,11 @@ class ClusterStatusReporter:
     `sipherd ctl`, updates the statistics and logs cluster events.
     """
 
-    def __init__(self, topology: ClusterTopology, command_results: dict[str, str]) -> None:
+    def __init__(
+        self, topology: ClusterTopology, command_results: dict[str, str], readiness: FailoverReadiness | None = None
+    ) -> None:
+        self._readiness, self._link_diagnosis = readiness, LinkDiagnosis(topology)
+        self._link_faults: dict[int, str] = {}
         self._topology = topology
         self._control_command_results = command_results  # results of control commands
         self._counters = topology.process_context.tables.process_table.counters(
@@ -85,9 +91,12 @@ class ClusterStatusReporter:
         for cluster_id, cluster in topology.clusters.items():
             self._update_counters(cluster_id, cluster.outbox.counters, _STAT_ID_BY_CLUSTER_COUNTER)
             self._log_cluster_events(cluster_id, cluster)
-        for address in topology.peer_connections.pop_rejected_client_addresses():
+        rejected_hosts = topology.peer_connections.pop_rejected_client_addresses()
+        rejecting_peers = topology.peer_connections.pop_peers_that_rejected_our_auth()
+        self._link_faults = self._link_diagnosis.find_faults(rejected_hosts, rejecting_peers, now)
+        for address in rejected_hosts:
             self._warn_rate_limited(now, "cluster connection rejected", source=address)
-        for node in topology.peer_connections.pop_peers_that_rejected_our_auth():
+        for node in rejecting_peers:
             self._warn_rate_limited(now, "this node is refused", by=node)
         self._save_sync_state(now)
         self._log_peer_changes(now, wall_time)
@@ -171,14 +180,20 @@ class ClusterStatusReporter:
             STATUS_KEY_FOR_HEALTHIER_NODE_ID: self._health_exchange_with_peers.tick(now),
             "clusters": [self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()],
         }
+        if self._readiness is not None:
+            page_data["failover"] = self._readiness.tick(now, self._link_faults)
         try:
             page.write(orjson.dumps(page_data))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
             topology.process_context.log.error("cluster status too large", reason=error)
 
     def _format_cluster_status(self, cluster: Cluster, now: int) -> dict[str, Any]:
+        replication: dict[str, Any] = status.cluster_status(cluster, now)
+        for peer in replication["peers"]:
+            if fault := self._link_faults.get(peer["node_id"]):
+                replication["nodes"][f"node {peer['node_id']}"] = peer["link_fault"] = fault
         return {
-            "status": status.cluster_status(cluster, now),
+            "status": replication,
             "list": self._format_node_list(cluster, now),
             "topology": status.node_neighbours_report(cluster, now),
             "capabilities": self._format_capabilities(cluster),

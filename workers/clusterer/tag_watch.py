@@ -71,6 +71,10 @@ class SharingTagManager:
         """
         return -1 if self._address_watcher is None else self._address_watcher.fd
 
+    def list_local_virtual_ips(self) -> list[str]:
+        """Return the tags' addresses that this machine had at the last check."""
+        return [str(ip) for name, ip in self._virtual_ip_by_tag.items() if self._had_virtual_ip_by_tag.get(name)]
+
     def tick(self, now: int, wall_time: int) -> bool:
         """Update the sharing tags from the local addresses and the clusters, and publish them.
 

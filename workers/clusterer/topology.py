@@ -16,8 +16,10 @@ from workers.clusterer.saved_state import ClustererSavedState
 from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.table_adapters import open_replicated_table_store
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.watched_names import WatchedNames
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.cluster_rules import build_cluster_protocol_settings, gateway_quota_cluster_id
+from workers.settings.host_values import family_of
 from workers.settings.replicated_data import (
     OPENSIPS_CAPABILITY_BY_TABLE_ID,
     REPLICATED_DATA_KINDS,
@@ -49,6 +51,10 @@ class ClusterTopology:
         self.table_stores: list[ReplicatedTableStore] = []
         self.nodes: list[ClusterNode] = []
         self.peer_public_keys = dict(process_context.config.cluster.peer_keys)
+        self._peer_urls: dict[int, Endpoint] = {}
+        self.peer_addresses: dict[int, Endpoint] = {}  # lacks the peers whose names have not resolved yet
+        assert process_context.config.cluster.bind is not None
+        self._peer_names = WatchedNames(family_of(process_context.config.cluster.bind.host))
         # (cluster, node) pairs disabled by an operator
         self.disabled_nodes: set[tuple[int, int]] = set()
         self.anycast_relay = AnycastForwarder(process_context, self.clusters)
@@ -77,11 +83,30 @@ class ClusterTopology:
             is_member = cluster_node is not None and cluster_node.enabled and not is_disabled
             if is_member != cluster.enabled:
                 cluster.set_enabled(is_member)
-        self.peer_connections.set_peers(urls, self.peer_public_keys)
+        self._peer_urls = urls
+        if self.process_context.config.cluster.shared_key:
+            self.peer_public_keys = dict.fromkeys(urls, self.peer_connections.public_key)
+        self._connect(self._resolve_peer_urls())
         if not self.process_context.config.cluster.insecure:
             for node in sorted(set(urls) - set(self.peer_public_keys)):
                 self.process_context.log.error("no public key for node", node=node)
         self.wake_main_loop()
+
+    def follow_peer_names(self) -> None:
+        """Reconnect to each peer whose host name has a new address."""
+        if (addresses := self._resolve_peer_urls()) != self.peer_addresses:
+            self._connect(addresses)
+
+    def _resolve_peer_urls(self) -> dict[int, Endpoint]:
+        return {
+            node: Endpoint(host, url.port)
+            for node, url in self._peer_urls.items()
+            if (host := self._peer_names.find_address(url.host, self.last_tick_at / 1_000))
+        }
+
+    def _connect(self, addresses: dict[int, Endpoint]) -> None:
+        self.peer_addresses = addresses
+        self.peer_connections.set_peers(addresses, self.peer_public_keys)
 
     def _enabled_peers(self, cluster: int) -> list[ClusterNode]:
         """Return the enabled peers of a cluster."""

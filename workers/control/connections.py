@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from mmap import mmap
 from typing import TYPE_CHECKING, Any, Final
 
+from proxy.streams.proxy_protocol import parse_proxy_header
 from workers.runtime.logs import Log
 
 if TYPE_CHECKING:
@@ -56,6 +57,16 @@ class BufferedSocketStream:
         if position > limit:
             raise ReadLimitExceeded
         return self._pop_buffered_bytes(position + len(delimiter))
+
+    async def read_proxy_header(self) -> None:
+        """Read a PROXY protocol header and adopt its client address. Raise ProxyHeaderError if it is invalid."""
+        data = b""
+        while (header := parse_proxy_header(data)) is None:
+            if not (byte := await self._loop.sock_recv(self.connection, 1)):  # what follows may belong to TLS
+                raise ConnectionResetError
+            data += byte
+        if header[1] is not None:
+            self.peer_ip = header[1].host.decode()
 
     def _pop_buffered_bytes(self, size: int) -> bytes:
         data = bytes(self._buffer[:size])

@@ -343,7 +343,8 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
             duration = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             active_tags = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
             split_brain_note = f", and {active_tags} may be active on both nodes (split brain)" if active_tags else ""
-            return f"node {peer['node_id']} is unreachable{duration}{split_brain_note}"
+            fault = peer.get("link_fault", f"is unreachable{duration}")
+            return f"node {peer['node_id']} {fault}{split_brain_note}"
     return ""
 
 

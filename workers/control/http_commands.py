@@ -8,11 +8,13 @@ itself.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 from http import HTTPStatus
+from ipaddress import ip_address
 from typing import Final
 from urllib.parse import parse_qsl
 
@@ -25,6 +27,7 @@ from workers.control.health import collect_health_check_inputs, evaluate_current
 from workers.control.http_endpoint import (
     BASIC_CHALLENGE,
     READ_ONLY_HTTP_METHODS,
+    REQUEST_READ_TIMEOUT_S,
     HttpEndpoint,
     HttpRejection,
     HttpResponse,
@@ -87,6 +90,9 @@ class HttpCommandEndpoint(HttpEndpoint):
     async def handle_connection(self, stream: BufferedSocketStream) -> None:
         """Serve one request, by HTTPS if there is a certificate."""
         settings = self._process_context.config.control
+        if stream.peer_ip and any(ip_address(stream.peer_ip) in network for network in settings.proxies):
+            async with asyncio.timeout(REQUEST_READ_TIMEOUT_S):
+                await stream.read_proxy_header()
         if settings.certificate is not None:
             stream.tls = TlsSession(stream.connection, self._certificate.get_context(settings.tls))
         await super().handle_connection(stream)

@@ -103,8 +103,8 @@ class HttpWrongPassword(HttpRejection):
 
 
 def own_host_names(config: Config) -> tuple[str, ...]:
-    """Return the names that belong to this server: the machine's host name and the SIP domains in `[node] domains`."""
-    return socket.gethostname().lower(), *config.node.domains
+    """Return the names that belong to this server: its host name, its SIP domains and `[control] host_names`."""
+    return socket.gethostname().lower(), *config.node.domains, *config.control.host_names
 
 
 def check_host_header(host: bytes, local_names: Iterable[str]) -> None:
@@ -119,7 +119,7 @@ def check_host_header(host: bytes, local_names: Iterable[str]) -> None:
         try:
             ipaddress.ip_address(name)
         except ValueError:
-            reason = "Use the server's IP address, its host name or one of [node] domains in the URL."
+            reason = "Use the server's IP address or host name in the URL, or add this name to [control] host_names."
             raise HttpRejection(HTTPStatus.MISDIRECTED_REQUEST, reason) from None
 
 

@@ -488,6 +488,10 @@ class NodePrometheusCollector(Collector):
         yield _build_gauge(
             "cluster_report_age_seconds", "Time since the clusterer process last updated its status.", [({}, age_s)]
         )
+        readiness: list[tuple[dict[str, str], float]] = (
+            [({}, status["failover"]["ready"])] if status.get("failover") else []
+        )
+        yield _build_gauge("failover_ready", "1 if a failover would succeed now.", readiness)
         rows = [({"cluster": str(item["status"]["cluster_id"])}, item["status"]) for item in status["clusters"]]
         yield from _build_gauge_families("cluster", _CLUSTER_METRICS, rows)
         peers = [({**label, "node": str(peer["node_id"])}, peer) for label, row in rows for peer in row["peers"]]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+import orjson
+
 from proxy.features.gateways.registration import (
     FAILED_REGISTRATION_STATES,
     STATE_REGISTER_TIMEOUT,
@@ -64,3 +66,10 @@ def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Itera
     own = table.read_row(context.process_table_row)
     if versions and own.program_version not in versions and now - own.started_at > _STREAMS_UPGRADE_S:
         yield 'the streams process still runs the previous version: see "streams process not upgraded" in the log'
+
+
+def failover_warnings(context: ChildProcessContext) -> list[str]:
+    """Return a warning for each lasting obstacle to a failover."""
+    page = context.tables.cluster_status
+    status = orjson.loads(page.read() or b"{}") if page is not None else {}
+    return [f"not ready for a failover: {problem}" for problem in status.get("failover", {}).get("lasting", ())]

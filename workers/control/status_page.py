@@ -146,6 +146,8 @@ class StatusPage:
 
     def _render_headline(self, gateways: list[dict[str, Any]], warning_count: int) -> str:
         problems = [] if self._node_health.status == 0 else [self._node_health.reason]
+        obstacles = self._run_command("cluster_status").get("Failover", {}).get("problems", [])
+        problems += (f"not ready for a failover: {text}" for text in obstacles[:1])
         for gateway in gateways:
             name = gateway["name"]
             if gateway["enabled"] and not gateway["up"]:
@@ -167,7 +169,7 @@ class StatusPage:
         config, now = self._process_context.config, self._now_unix_s
         hour = load_traffic_samples(config.node.runtime_dir / HOURLY_STATS_FILE)
         columns = (
-            self._render_gateways(gateways) + self._render_nodes() + self._render_databases(),
+            self._render_gateways(gateways) + self._render_failover() + self._render_nodes() + self._render_databases(),
             markup.render_events("Recent failures", self._recent_failure_rows()),
         )
         parts = (
@@ -251,6 +253,17 @@ class StatusPage:
                 for item in top_values
             ]
         return render_table("Calls by profile", ("Profile", "Value", "Calls"), rows)
+
+    def _render_failover(self) -> str:
+        failover, own_id = self._run_command("cluster_status").get("Failover", {}), self._process_context.config.node.id
+        rows = [
+            (f"node {x['node_id']}" + " (this node)" * (x["node_id"] == own_id), x["role"], escape_html(x["version"]))
+            for x in failover.get("members", ())
+        ]
+        table = render_table(
+            f"Failover: {'ready' if failover.get('ready') else 'not ready'}", ("Node", "Role", "Version"), rows
+        )
+        return table + "".join(f"<p>{render_colored_state(text, False)}</p>" for text in failover.get("problems", ()))
 
     def _render_nodes(self) -> str:
         rows = [

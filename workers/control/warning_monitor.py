@@ -15,6 +15,7 @@ import orjson
 from proxy.errors import ConfigError
 from proxy.limits import counters
 from workers.control.node_warnings import (
+    failover_warnings,
     media_relay_warnings,
     outdated_streams_warnings,
     rejected_reload_warnings,
@@ -61,7 +62,8 @@ class WarningMonitor:
     def warnings(self) -> list[str]:
         """The warnings of the latest check."""
         policy_warnings = self._policy_warnings if self._is_policy_checked else []
-        return without_ignored(self._context.config, self._node_warnings + self._certificate_warnings + policy_warnings)
+        node_warnings = failover_warnings(self._context) + self._node_warnings
+        return without_ignored(self._context.config, node_warnings + self._certificate_warnings + policy_warnings)
 
     async def run(self, runner: ForkedProcessRunner) -> None:
         """Repeat the checks until cancelled. The policy is loaded in a fork, where it can do no harm."""

@@ -25,6 +25,7 @@ from proxy.gateways.selection import SELECTION_ORDERS_BY_NAME
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.sip.uri import Uri, parse_uri
+from workers.runtime.gateway_pools import PoolAddresses, expand_pool, list_pool_uris, read_pool_addresses
 from workers.settings import gateways as settings
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ class GatewayDefinitionSource:
         self._gateway_table = table
         self._configured_sets: Mapping[str, settings.GatewaySetSettings] | None = None
         self._gateway_snapshot_generation = 0
+        self._pools: PoolAddresses | None = None  # None if no gateway has `each_address`
         self.route_snapshot: RouteTable | None = None
         self.data_from_database: dict[str, Any] = {}
         self.gateway_sets: GatewaySetsByName = {}
@@ -82,6 +84,8 @@ class GatewayDefinitionSource:
         database has changed. Return True if they were rebuilt.
         """
         generation = self._gateway_table.db_gateway_list_version
+        if self._pools is not None and self._pools != read_pool_addresses(self._runtime_dir):
+            self._configured_sets = None
         if _has_same_gateways(configured_gateway_sets, self._configured_sets):
             self._configured_sets = configured_gateway_sets
         if configured_gateway_sets is self._configured_sets and generation == self._gateway_snapshot_generation:
@@ -97,7 +101,8 @@ class GatewayDefinitionSource:
                 self._gateway_snapshot_generation = generation
                 self.data_from_database = orjson.loads(self.route_snapshot.encoded_metadata)
         self._configured_sets = configured_gateway_sets
-        self.gateway_sets = build_gateway_set_definitions(configured_gateway_sets, self.data_from_database)
+        self._pools = read_pool_addresses(self._runtime_dir) if list_pool_uris(configured_gateway_sets) else None
+        self.gateway_sets = build_gateway_set_definitions(configured_gateway_sets, self.data_from_database, self._pools)
         return True
 
     @property
@@ -121,7 +126,7 @@ def _has_same_gateways(
 
 
 def build_gateway_set_definitions(
-    sets: Mapping[str, settings.GatewaySetSettings], table_data: Mapping[str, Any]
+    sets: Mapping[str, settings.GatewaySetSettings], table_data: Mapping[str, Any], pools: PoolAddresses | None = None
 ) -> GatewaySetsByName:
     """Build the gateway sets from the configuration and the rows read from database tables.
 
@@ -139,7 +144,10 @@ def build_gateway_set_definitions(
     for section_name, gateway_set in sets.items():
         options = (gateway_set.order, gateway_set.probe, gateway_set.keep_uri)
         if not gateway_set.table:
-            members = [gateway_entry_from_settings(name, member) for name, member in gateway_set.members.items()]
+            members = []
+            for name, member in gateway_set.members.items():
+                entry = gateway_entry_from_settings(name, member)
+                members += expand_pool(entry, pools) if pools and member.each_address else [entry]
             groups[section_name] = GatewaySetDefinition(*options, members=members)
             continue
         rows_by_set_id = table_data.get("groups", {}).get(section_name, {})

@@ -12,6 +12,7 @@ from proxy.errors import ConfigError
 from proxy.limits import bounds
 from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
+from workers.settings.host_values import expand_variables, is_host_name
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
@@ -22,6 +23,8 @@ from workers.settings.value_types import (
     WholeNumber,
     WholeSeconds,
     parse_endpoint,
+    parse_local_endpoint,
+    parse_remote_endpoint,
 )
 
 CLUSTER_PORT: Final = 5555
@@ -29,7 +32,7 @@ _Z85_ALPHABET: Final = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRST
 _Z85_KEY_LENGTH: Final = 40
 # the last two appear in the OpenSIPS `clusterer` table
 _CLUSTER_URL_SCHEMES: Final = ("tcp://", "bin:", "bins:")
-CLUSTER_URL_HINT: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
+CLUSTER_URL_HINT: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}"'
 
 DEFAULT_CLUSTER_TIMERS: Final = ClusterTimers()
 _REPLICATED_DATA_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
@@ -46,8 +49,8 @@ def parse_cluster_url(value: object) -> Endpoint:
     scheme = next((item for item in _CLUSTER_URL_SCHEMES if text.startswith(item)), None)
     if scheme is None:
         raise ValueError(f"is not a valid node URL: {CLUSTER_URL_HINT}")
-    endpoint = parse_endpoint(text.removeprefix(scheme).removeprefix("//"), CLUSTER_PORT)
-    if ipaddress.ip_address(endpoint.host).is_unspecified:
+    endpoint = parse_remote_endpoint(text.removeprefix(scheme).removeprefix("//"), CLUSTER_PORT)
+    if not is_host_name(endpoint.host) and ipaddress.ip_address(endpoint.host).is_unspecified:
         raise ValueError("is a wildcard address: use a permanent address of this node")
     if endpoint.port == 65_535:
         raise ValueError("uses port 65535, but heartbeats need the next port")
@@ -55,9 +58,15 @@ def parse_cluster_url(value: object) -> Endpoint:
 
 
 def _parse_config_url(value: object) -> Endpoint:
-    if isinstance(value, str) and not value.startswith("tcp://"):
+    if isinstance(value := expand_variables(value), str) and not value.startswith("tcp://"):
         raise ValueError(f"is not a tcp URL: {CLUSTER_URL_HINT}")
     return parse_cluster_url(value)
+
+
+def _parse_bind_url(value: object) -> Endpoint:
+    if isinstance(value := expand_variables(value), str) and value.startswith("tcp://"):
+        value = f"tcp://{parse_local_endpoint(value.removeprefix('tcp://'), CLUSTER_PORT)}"
+    return _parse_config_url(value)
 
 
 def is_zeromq_curve_key(text: str) -> bool:
@@ -107,8 +116,9 @@ def _validate_table_name(value: str) -> str:
 
 
 def _normalize_ip(value: str) -> str:
+    address = str(expand_variables(value)).strip("[]")
     try:
-        return str(ipaddress.ip_address(value))
+        return str(ipaddress.ip_address(address))
     except ValueError:
         raise ValueError('is not an IP address: write "192.0.2.1" or "2001:db8::1"') from None
 
@@ -120,7 +130,7 @@ def _expand_provisioned_tables(value: object) -> object:
 
 
 def _normalize_home_site_address(value: str) -> str:
-    return str(parse_endpoint(value))
+    return str(parse_endpoint(expand_variables(value)))
 
 
 class SharingTagSettings(SettingsSection):
@@ -144,6 +154,7 @@ ReplicatedDataName = Annotated[
 ]
 ValidatedNodeId = Annotated[int, BeforeValidator(_parse_node_id)]
 NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), SettingUnitAnnotation("tcp URL")]
+BindUrl = Annotated[Endpoint, BeforeValidator(_parse_bind_url), SettingUnitAnnotation("tcp URL")]
 PublicKey = Annotated[StrictStr, AfterValidator(_validate_public_key)]
 HomeSiteSipAddress = Annotated[StrictStr, AfterValidator(_normalize_home_site_address)]
 ProvisionedTableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
@@ -163,7 +174,9 @@ class ClusterMembershipSettings(SettingsSection):
         Field(examples=[{2: "tcp://10.0.0.2:5555"}]),
         RELOADABLE,
     ] = Field(default={})
-    """The other nodes: each node ID with that node's `bind` URL."""
+    """The nodes: each node ID with that node's `bind` URL, which may have a host name. The list may include this
+    node, so that all nodes can use the same file.
+    """
 
     contents: Annotated[tuple[ReplicatedDataName, ...] | None, Field(examples=[_REPLICATED_DATA_NAMES])] = None
     """Data to replicate; use the same list on all nodes. If omitted, everything that is enabled:
@@ -187,9 +200,11 @@ class ClusterMembershipSettings(SettingsSection):
         dict[HomeSiteSipAddress, tuple[ValidatedNodeId, ...]],
         SettingUnitAnnotation("addresses with lists of nodes"),
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
+        RELOADABLE,
     ] = Field(default={})
     """SIP addresses, each with the nodes whose registered phones are reached through it; see
-    docs/ha-data-centres.md#routing-calls-through-the-phones-home-site.
+    docs/ha-data-centres.md#routing-calls-through-the-phones-home-site. A reload can change the nodes, but not the
+    addresses.
     """
 
     @model_validator(mode="after")
@@ -198,6 +213,13 @@ class ClusterMembershipSettings(SettingsSection):
         if len(set(nodes)) != len(nodes):
             raise ValueError("homes lists a node twice")
         return self
+
+    def without_own_entry(self, node_id: int, bind: Endpoint | None) -> Self:
+        """Return these settings without this node in `peers`. An entry that contradicts `bind` stays, as an error."""
+        own = self.peers.get(node_id)
+        if own is None or not (own == bind or is_host_name(own.host)):
+            return self
+        return self.model_copy(update={"peers": {node: url for node, url in self.peers.items() if node != node_id}})
 
 
 class SecondaryClusterSettings(ClusterMembershipSettings):
@@ -210,9 +232,9 @@ class SecondaryClusterSettings(ClusterMembershipSettings):
 class ClusterSettings(ClusterMembershipSettings):
     """Clustering: replication of registrations, dialogs and counters; see docs/cluster.md."""
 
-    bind: Annotated[NodeUrl | None, Field(examples=["tcp://10.0.0.1:5555"])] = None
+    bind: Annotated[BindUrl | None, Field(examples=["tcp://10.0.0.1:5555"])] = None
     """URL on which this node listens for its peers; use a permanent address, not a virtual IP.
-    Heartbeats use the next port. Without `bind`, clustering is disabled.
+    Heartbeats use the next port. The default is this node's entry in `peers`.
     """
 
     key_file: Annotated[FilePath | None, Field(examples=["cluster.key"])] = None
@@ -225,6 +247,9 @@ class ClusterSettings(ClusterMembershipSettings):
         RELOADABLE,
     ] = Field(default={})
     """Public keys of the peers, by node ID. A node without a listed key is rejected."""
+
+    shared_key: StrictBool = False
+    """All nodes have the same `key_file`, so `peer_keys` is not needed."""
 
     insecure: StrictBool = False
     """Disable authentication and encryption between nodes. Anyone who can send from a peer's
@@ -291,6 +316,15 @@ class ClusterSettings(ClusterMembershipSettings):
     """Additional clusters that use the same sockets and keys, each with `id`, `peers` and
     `contents`, and optionally `seed` and `tags`.
     """
+
+    def for_node(self, node_id: int) -> Self:
+        """Return the settings as one node uses them, with only the other nodes in `peers` and `peer_keys`."""
+        changes: dict[str, object] = {}
+        if self.further:
+            changes["further"] = tuple(each.without_own_entry(node_id, self.bind) for each in self.further)
+        if node_id in self.peer_keys:
+            changes["peer_keys"] = {node: key for node, key in self.peer_keys.items() if node != node_id}
+        return self.without_own_entry(node_id, self.bind).model_copy(update=changes)
 
     @property
     def is_clustering_enabled(self) -> bool:

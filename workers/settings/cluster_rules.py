@@ -101,7 +101,7 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
     if not cluster.is_clustering_enabled:
         errors = [*_check_sharing_tags(config)]
         if cluster != ClusterSettings.model_construct():
-            message = f"[cluster] needs bind, this node's own address: {CLUSTER_URL_HINT.split(',')[0]}"
+            message = f"[cluster] needs bind, or node {config.node.id} in peers: {CLUSTER_URL_HINT}"
             errors.append((("cluster",), message))
         return errors
     return [
@@ -149,7 +149,7 @@ def _check_node_cluster_settings(config: Config) -> Iterator[SettingProblem]:
 
 def _check_encryption_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
     if cluster.insecure:
-        if cluster.key_file is not None or cluster.peer_keys:
+        if cluster.key_file is not None or cluster.peer_keys or cluster.shared_key:
             path = ("cluster", "insecure")
             yield path, "[cluster] has both keys and insecure = true: use only one of them"
         if cluster.provisioned and cluster.bind and not ip_address(cluster.bind.host).is_loopback:
@@ -167,6 +167,13 @@ def _check_encryption_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]
             read_cluster_secret_key(cluster.key_file)
         except ConfigError as error:
             yield ("cluster", "key_file"), f"[cluster] key_file {error.errors[0]}"
+    if not cluster.shared_key:
+        yield from _check_peer_keys(cluster)
+    elif cluster.peer_keys:
+        yield ("cluster", "peer_keys"), "[cluster] has both peer_keys and shared_key = true: use only one of them"
+
+
+def _check_peer_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
     node_ids = {node for item in cluster.clusters for node in item.peers}
     if missing := sorted(node_ids - set(cluster.peer_keys)):
         nodes = ", ".join(map(str, missing))
@@ -195,7 +202,10 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
             yield path, f"{name} needs peers, or from_database = true"
         for node, url in member.peers.items():
             if node == config.node.id:
-                yield (*path, "peers"), f"{name} peers lists node {node}, which is this node"
+                yield (
+                    (*path, "peers"),
+                    f"{name} peers lists node {node}, which is this node, at another address than bind",
+                )
             elif url == cluster.bind:
                 yield ((*path, "peers"), f"{name} peers: node {node} has the same address as this node")
             if urls.setdefault(node, url) != url:

@@ -7,14 +7,23 @@ from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_valida
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.streams import ReadableFile, TlsSettings
-from workers.settings.value_types import Endpoint, Secret, SettingsSection, SizeInBytes, WholeNumber, parse_endpoint
+from workers.settings.value_types import (
+    Domain,
+    Endpoint,
+    NetworkAddress,
+    Secret,
+    SettingsSection,
+    SizeInBytes,
+    WholeNumber,
+    parse_local_endpoint,
+)
 
 _CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 _HTTPS_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=2"
 
 
 def _parse_control_address(value: object) -> object:
-    return parse_endpoint(value, _CONTROL_PORT)
+    return parse_local_endpoint(value, _CONTROL_PORT)
 
 
 class ManagementAccount(SettingsSection):
@@ -50,6 +59,14 @@ class ControlSettings(SettingsSection):
         Field(examples=["127.0.0.1:8888"]),
     ] = None
     """Listening address for management commands (`POST /mi`) and the status page."""
+
+    host_names: Annotated[tuple[Domain, ...], Field(max_length=64, examples=[["sip.internal"]]), RELOADABLE] = ()
+    """Further names, with their subdomains, that are accepted in the Host header of the status page and the metrics."""
+
+    proxies: Annotated[tuple[NetworkAddress, ...], Field(max_length=256), RELOADABLE] = ()
+    """Load balancers whose connections to `http` start with a PROXY protocol header (version 1 or 2). The audit log
+    and the limit on wrong passwords then use the client's address.
+    """
 
     certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"]), RELOADABLE] = None
     """Certificate chain in PEM format. With it, the address `http` accepts only HTTPS."""

@@ -103,7 +103,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
         _sibling("members", "table"): "order probe silence ringing_within next_after_183 keep_uri",
     },
     GATEWAY: {
-        NOTHING: """uri enabled weight priority calls per_second user sources listener our_name username
+        NOTHING: """uri each_address enabled weight priority calls per_second user sources listener our_name username
             register_seconds attrs description""",
         Requirement("the dialled number, which user replaces", lambda _, own: not own.user): "prefix strip",
         _sibling("username"): "password",
@@ -116,7 +116,8 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     },
     "cluster": {
         NOTHING: """bind id peers contents seed tags homes key_file peer_keys insecure provisioned from_database beat_ms
-            silence_ms seed_fallback_interval repair_seconds max_clock_lead_seconds anycast enable_rerouting further""",
+            silence_ms seed_fallback_interval repair_seconds max_clock_lead_seconds anycast enable_rerouting further
+            shared_key""",
         _DIALOGS: "peer_wait_seconds",
     },
     "streams": {
@@ -136,8 +137,8 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "log": {NOTHING: "level format file"},
     "metrics": {NOTHING: "listen counters"},
     "control": {
-        NOTHING: "http api_token token_closes_mi history_hours ignored_warnings",
-        _sibling("http"): "certificate key accounts username password changes",
+        NOTHING: "http host_names api_token token_closes_mi history_hours ignored_warnings",
+        _sibling("http"): "proxies certificate key accounts username password changes",
         _sibling("password"): "username",
         _sibling("history_hours"): "history_bytes",
     },

@@ -17,11 +17,17 @@ from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
 from workers.settings.cross_checks import find_cross_setting_errors
+from workers.settings.host_values import AddressUnavailable
+from workers.settings.node_identity import add_default_bind
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import DEFAULT_RUNTIME_DIR, parse_config_toml, read_config_text
 from workers.settings.toml_lines import find_key_lines, line_of_key
 from workers.settings.value_types import SettingsSection
+
+
+class UnavailableAddressError(ConfigError):
+    """A configuration whose only fault is a name or an interface without an address, so a later start may succeed."""
 
 
 def load_config(path: Path, secrets: NeededSecrets = NeededSecrets.ALL) -> Config:
@@ -43,18 +49,22 @@ def _validate_config(path: Path, text: str, data: dict[str, Any], secrets: Neede
     if isinstance(data["node"], dict):
         data["node"].setdefault("runtime_dir", DEFAULT_RUNTIME_DIR)
     data.setdefault("storage", {})
+    add_default_bind(data, path.parent)
+    unavailable_count = 0
     try:
         config = Config.model_validate({**data, "path": path}, context={"folder": path.parent, "secrets": secrets})
     except ValidationError as failure:
         for error in _drop_redundant_length_errors(failure.errors()):
             key_path = tuple(str(part) for part in error["loc"])
             messages.append((_error_line(text, lines, key_path, error), _format_error(error)))
+            unavailable_count += isinstance(error.get("ctx", {}).get("error"), AddressUnavailable)
     else:
         messages += [
             (line_of_key(lines, key_path) or 1, message) for key_path, message in find_cross_setting_errors(config)
         ]
     if messages:
-        raise ConfigError([f"{path}:{line}: {message}." for line, message in sorted(messages)])
+        error_class = UnavailableAddressError if unavailable_count == len(messages) else ConfigError
+        raise error_class([f"{path}:{line}: {message}." for line, message in sorted(messages)])
     return config
 
 

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
-from workers.settings.media import RELAY_SET_SEPARATOR
+from workers.settings.host_values import is_host_name
+from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT, RELAY_SET_SEPARATOR
 from workers.settings.sections import Config
-from workers.settings.value_types import parse_endpoint
+from workers.settings.value_types import parse_remote_endpoint
 
 
 def unreadable_file_warnings(config: Config) -> list[str]:
@@ -48,7 +49,8 @@ def unreadable_file_warnings(config: Config) -> list[str]:
 def missing_hold_music_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the music-on-hold file of a local media relay does not exist."""
     relays = [item.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for item in config.media.rtpengine]
-    has_local_relay = any(ip_address(parse_endpoint(item).host).is_loopback for item in relays)
+    hosts = [parse_remote_endpoint(item, DEFAULT_RTPENGINE_NG_PORT).host for item in relays]
+    has_local_relay = any(host == "localhost" if is_host_name(host) else ip_address(host).is_loopback for host in hosts)
     if config.media.music and has_local_relay:
         try:
             os.stat(config.media.music)

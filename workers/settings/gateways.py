@@ -1,9 +1,9 @@
 """The `[gateways.NAME]` sections, which define gateway sets."""
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, Field, StrictBool, StrictStr
+from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
@@ -24,6 +24,7 @@ _GATEWAY_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]+")
 _DIAL_STRING_PATTERN = re.compile(r"[0-9A-Za-z+*#.-]*")
 _HOST_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
 _URI_USER_PATTERN = re.compile(r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*")  # RFC 3261 §25.1
+_MAX_POOL_NAME_LENGTH = 16  # leaves room for "@" and an IPv6 address with its port
 _MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT = 1_000_000
 
 
@@ -96,6 +97,9 @@ class GatewaySettings(SettingsSection):
         Field(examples=["sip:192.0.2.50"]),
     ]
     """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
+
+    each_address: StrictBool = False
+    """Treat each address of the host name as a gateway of its own; see docs/addresses.md#gateway-pools."""
 
     enabled: StrictBool = True
     """Route calls to this gateway. `ds_set_state`, `lb_status` and `dr_gw_status` override this at run time."""
@@ -213,3 +217,14 @@ class GatewaySetSettings(SettingsSection):
         default_factory=dict
     )
     """The gateways by name: up to 64 letters, digits, `_ . -`."""
+
+    @model_validator(mode="after")
+    def _check_pools(self) -> Self:
+        for name, member in self.members.items():
+            if member.each_address:
+                uri = parse_uri(member.uri.encode())
+                if member.register_seconds or uri.scheme != b"sip" or uri.transport not in (b"", b"udp", b"tcp"):
+                    raise ValueError(f"has each_address for {name}, which needs UDP or TCP, and no register_seconds")
+                if len(name) > _MAX_POOL_NAME_LENGTH:
+                    raise ValueError(f"has each_address for {name}: shorten that to {_MAX_POOL_NAME_LENGTH} characters")
+        return self

@@ -5,7 +5,8 @@ from typing import Annotated, Final, Literal
 from pydantic import BeforeValidator, Field, StrictBool, StrictInt, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.value_types import SettingsSection, WholeSeconds, parse_endpoint
+from workers.settings.host_values import expand_variables
+from workers.settings.value_types import SettingsSection, WholeSeconds, parse_remote_endpoint
 
 DEFAULT_RTPENGINE_NG_PORT: Final = 2223
 OPENSIPS_DEFAULT_RTPENGINE_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
@@ -29,13 +30,15 @@ def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT
     address, has_weight, weight = spec.strip().removeprefix("udp:").partition("=")
     if has_weight and not (weight.strip().isdecimal() and 0 < int(weight) <= _MAX_RELAY_WEIGHT):
         raise ValueError(f"has a weight outside 1 to {_MAX_RELAY_WEIGHT}")
-    endpoint = parse_endpoint(address.strip(), port)
+    endpoint = parse_remote_endpoint(address.strip(), port)
     relay = f"{endpoint}={int(weight)}" if has_weight else str(endpoint)
     return f"{int(set_id)}{RELAY_SET_SEPARATOR}{relay}" if has_set_id and int(set_id) else relay
 
 
 MediaRelayAddress = Annotated[
-    StrictStr, BeforeValidator(lambda value: normalize_relay_address(value)), SettingUnitAnnotation("address")
+    StrictStr,
+    BeforeValidator(lambda value: normalize_relay_address(expand_variables(value))),
+    SettingUnitAnnotation("address"),
 ]
 
 

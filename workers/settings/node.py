@@ -6,10 +6,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, ValidationInfo, model_validator
 
 from proxy.limits import bounds
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
+from workers.settings.node_identity import resolve_node_id
 from workers.settings.value_types import (
     SIP_PORT,
     Domain,
@@ -24,7 +25,7 @@ from workers.settings.value_types import (
     WholeNumber,
     WsAddress,
     WssAddress,
-    parse_endpoint,
+    parse_local_endpoint,
     validate_directory_path,
 )
 
@@ -38,11 +39,17 @@ def _validate_secret(value: str) -> str:
     return value
 
 
+def _parse_node_id(value: object, info: ValidationInfo) -> object:
+    return resolve_node_id(value, info.context["folder"] if info.context else Path.cwd())
+
+
 class NodeSettings(SettingsSection):
     """Identity of this node."""
 
-    id: Annotated[WholeNumber, Field(ge=1, le=65_535)] = 1
-    """Node ID, unique within a cluster."""
+    id: Annotated[WholeNumber, Field(ge=1, le=65_535), BeforeValidator(_parse_node_id)] = 1
+    """Node ID, unique within a cluster. `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
+    `"hostname"` is the number at the end of the host name, and `"ordinal"` is that number plus 1, for a StatefulSet.
+    """
 
     domains: Annotated[tuple[Domain, ...], RELOADABLE] = ()
     """SIP domains that this node serves, in addition to its listening addresses. A REGISTER for any
@@ -96,8 +103,8 @@ class ListenSettings(SettingsSection):
     udp: Annotated[tuple[ListenAddress, ...], Field(min_length=1, max_length=64), RELOADABLE] = (
         Endpoint("127.0.0.1", SIP_PORT),
     )
-    """UDP addresses, such as `"192.0.2.10:5060"` or `"[2001:db8::10]"`. 0.0.0.0 and host names are
-    not allowed, because the address goes into Via and Record-Route. It need not be assigned to the
+    """UDP addresses, such as `"192.0.2.10:5060"` or `"[2001:db8::10]"`. For interfaces, names and
+    variables, see docs/addresses.md. An IP address need not be assigned to the
     host yet. For 1:1 NAT, `"10.0.0.5:5060=203.0.113.5:5060"` listens on the first address and
     advertises the second. A request is sent from the listener that has a route to its destination.
     """
@@ -189,7 +196,7 @@ class LogSettings(SettingsSection):
 
 
 def _parse_metrics_address(value: object) -> object:
-    return parse_endpoint(value, _METRICS_PORT)
+    return parse_local_endpoint(value, _METRICS_PORT)
 
 
 def _validate_counter_name(value: str) -> str:

@@ -31,6 +31,13 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         for section, reloadable in RELOADABLE_SETTINGS.items()
     }
     values["node"]["secret"] = find_secret_in_use(config.node)
+    # Nodes can join any cluster, but the addresses in `homes` determine tables and features.
+    clusters = zip(
+        (config.cluster, *config.cluster.further), (values["cluster"], *values["cluster"]["further"]), strict=True
+    )
+    for member, member_values in clusters:
+        member_values.pop("peers", None)
+        member_values["homes"] = {address: list(nodes) for address, nodes in member.homes.items()}
     # with flood protection enabled, its files exist regardless of wrong_passwords
     if not config.flood.enabled:
         values["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0
@@ -67,9 +74,14 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
         f"[{section}] {name} {_RESTART_REQUIRED_TEXT}"
         for section, values in now.items()
         for name, value in values.items()
-        if name in old.get(section, {})
-        and _value_changed(old[section][name], value, getattr(getattr(config, section), name))
+        if name in old.get(section, {}) and _setting_changed(name, old[section][name], value, getattr(config, section))
     ]
+
+
+def _setting_changed(name: str, old: Any, new: Any, section: object) -> bool:
+    if name == "homes":
+        return bool(old.keys() != new.keys())
+    return _value_changed(old, new, getattr(section, name))
 
 
 def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
@@ -88,7 +100,7 @@ def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
         return new is not None
     if isinstance(new, dict) and not isinstance(new_unserialized, dict):
         common_keys = old.keys() & new.keys()
-        return any(_value_changed(old[name], new[name], getattr(new_unserialized, name)) for name in common_keys)
+        return any(_setting_changed(name, old[name], new[name], new_unserialized) for name in common_keys)
     if isinstance(new_unserialized, dict):
         pairs = zip(new.items(), new_unserialized.values(), strict=True)
         return old.keys() != new.keys() or any(_value_changed(old[k], v, t) for (k, v), t in pairs)

@@ -92,6 +92,11 @@ class Config(SettingsSection):
     path: Path = Field(default=Path("sipherd.toml"), exclude=True)
 
     @model_validator(mode="after")
+    def _remove_own_cluster_entries(self) -> Self:
+        vars(self)["cluster"] = self.cluster.for_node(self.node.id)  # the model is frozen
+        return self
+
+    @model_validator(mode="after")
     def _inherit_sharing_tag(self) -> Self:
         """If only one of `[dialog]` and `[location]` sets a sharing tag, copy it to the other.
 

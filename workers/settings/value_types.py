@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import socket
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from proxy.limits.source_keys import Network
 from workers.settings.database_url import parse_database_url
 from workers.settings.declaration import SettingUnitAnnotation
+from workers.settings.host_values import expand_variables, family_of, is_host_name, resolve_local_host, resolve_wildcard
 from workers.settings.secret_values import (
     ENV_PREFIX,
     UNSET_DATABASE_PREFIX,
@@ -38,7 +40,7 @@ _PROFILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,31}")
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An IP address and port. `host` is a literal without brackets.
+    """An IP address and port. `host` has no brackets, and is a name only if `parse_remote_endpoint` made it.
 
     `advertised` is the public address, if that differs. It is ignored in comparisons.
     """
@@ -62,7 +64,7 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
         address = ipaddress.ip_address(host)
     except ValueError:
         raise ValueError(
-            f'is not an IP address: write "192.0.2.1:{default_port}" or "[2001:db8::1]:{default_port}", not a host name'
+            f'is not an IP address: write "192.0.2.1:{default_port}" or "[2001:db8::1]:{default_port}"'
         ) from None
     if address.is_unspecified and default_port in _SIP_LISTENER_PORTS:
         raise ValueError("is a wildcard address, but Via needs a specific one: list each address")
@@ -71,13 +73,31 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
     return Endpoint(str(address), port)
 
 
+def parse_remote_endpoint(value: object, default_port: int) -> Endpoint:
+    """Parse another server's address. A host name is kept, because it is resolved at run time."""
+    if isinstance(value, str):
+        host, port = _split_endpoint(value, default_port)
+        if is_host_name(host):
+            return Endpoint(host.lower(), port)
+    return parse_endpoint(value, default_port)
+
+
+def parse_local_endpoint(value: object, default_port: int, family: int = socket.AF_UNSPEC) -> Endpoint:
+    """Parse an address of this node. A variable, an interface or a host name is resolved now."""
+    if isinstance(value := expand_variables(value), str):
+        host, port = _split_endpoint(value, default_port)
+        value = str(Endpoint(resolve_local_host(host, family), port))
+    return parse_endpoint(value, default_port)
+
+
 def _parse_listen_address(default_port: int, value: object) -> Endpoint:
     """Parse a listener with an optional advertised address: "10.0.0.5:5060=203.0.113.5:5060"."""
-    if not isinstance(value, str) or "=" not in value:
-        return parse_endpoint(value, default_port)
+    if not isinstance(value := expand_variables(value), str) or "=" not in value:
+        return parse_local_endpoint(value, default_port)
     local, _, advertised = value.partition("=")
-    listener = parse_endpoint(local.strip(), default_port)
-    public = parse_endpoint(advertised.strip(), listener.port)
+    host, port = _split_endpoint(local.strip(), default_port)
+    listener = parse_local_endpoint(str(Endpoint(resolve_wildcard(host), port)), default_port)
+    public = parse_local_endpoint(advertised.strip(), listener.port, family_of(listener.host))
     if ipaddress.ip_address(public.host).is_unspecified:
         raise ValueError("has a wildcard as its advertised address")
     if (":" in public.host) != (":" in listener.host):
@@ -97,7 +117,7 @@ def _split_endpoint(value: str, default_port: int) -> tuple[str, int]:
 
 
 def _parse_name_server(value: object) -> Endpoint:
-    return parse_endpoint(value, DNS_PORT)
+    return parse_endpoint(expand_variables(value), DNS_PORT)
 
 
 def _parse_network(value: object) -> Network:

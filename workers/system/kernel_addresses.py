@@ -11,6 +11,7 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Final
 
 # linux/netlink.h, linux/rtnetlink.h, linux/if_addr.h, linux/if.h
@@ -91,6 +92,10 @@ class LocalAddressTable:
             address in addresses and self._link_state_by_interface.get(interface, False)
             for interface, addresses in self._addresses_by_interface.items()
         )
+
+    def list_addresses(self, interface: int) -> list[IpAddress]:
+        """Return the addresses of the interface with this index, in the kernel's order."""
+        return list(self._addresses_by_interface.get(interface, ()))
 
     def interface_index_of_address(self, address: IpAddress) -> int:
         """Return the index of the interface that has an address, or 0 if none has."""
@@ -259,3 +264,10 @@ class NetlinkAddressWatcher:
     def close(self) -> None:
         """Close the netlink socket."""
         self._socket.close()
+
+
+def read_local_addresses() -> LocalAddressTable:
+    """Return this machine's current addresses."""
+    with closing(NetlinkAddressWatcher()) as watcher:
+        watcher.read_until_all_addresses_known()
+        return watcher.table

@@ -17,6 +17,8 @@ from contextlib import suppress
 from typing import Final
 
 from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace
+from workers.runtime.watched_names import WatchedNames
+from workers.settings.host_values import family_of
 
 MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
 _ON_DEMAND_TRACE_RECONNECT_DELAY_S: Final = 0.1  # connect retry interval for an on-demand trace
@@ -32,7 +34,7 @@ class TraceCollector:
     Once the trace is over, `trace_end_reason` says why.
     """
 
-    def __init__(self, sip_trace: Trace, socket_family_and_type: int = socket.SOCK_DGRAM) -> None:
+    def __init__(self, sip_trace: Trace, socket_type: int = socket.SOCK_DGRAM) -> None:
         self.sip_trace = sip_trace
         self.dropped_packet_count = 0  # dropped packets not yet added to the counter
         self.trace_end_reason = ""
@@ -41,11 +43,13 @@ class TraceCollector:
         if sip_trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION:
             return
         host, _, port = sip_trace.collector.partition(":")[2].rpartition(":")
-        self.address = (host.strip("[]"), int(port))
-        self.socket_family_and_type = (
-            socket.AF_INET6 if ":" in self.address[0] else socket.AF_INET,
-            socket_family_and_type,
-        )
+        self._host, self._socket_type, self._names = host.strip("[]"), socket_type, WatchedNames()
+        self.address = (self._names.find_address(self._host, 0.0), int(port))  # the host is empty until it resolves
+
+    def _update_address(self, now: float) -> bool:
+        """Follow the collector's host name; return True if its address has changed."""
+        previous, self.address = self.address, (self._names.find_address(self._host, now), self.address[1])
+        return self.address != previous
 
     def send(self, packet: bytes) -> None:
         """Send or queue a HEP packet; the base class discards it."""
@@ -55,7 +59,9 @@ class TraceCollector:
 
     def _create_socket(self) -> socket.socket:
         """Create a non-blocking socket for this collector."""
-        sock = socket.socket(*self.socket_family_and_type)
+        if not self.address[0]:
+            raise OSError(errno.EHOSTUNREACH, f"{self._host} does not resolve")
+        sock = socket.socket(family_of(self.address[0]), self._socket_type)
         sock.setblocking(False)
         return sock
 
@@ -71,6 +77,11 @@ class _UdpHepCollector(TraceCollector):
 
     def __init__(self, trace: Trace) -> None:
         super().__init__(trace, socket.SOCK_DGRAM)
+
+    def poll(self, now: float) -> None:
+        """Close the socket if the collector has a new address."""
+        if self._update_address(now):
+            self.close()
 
     def send(self, packet: bytes) -> None:
         """Send a HEP packet over UDP, retrying once on ECONNREFUSED.
@@ -118,6 +129,8 @@ class _TcpHepCollector(TraceCollector):
 
     def poll(self, now: float) -> None:
         """Connect if needed, detect a closed connection and write the queued packets."""
+        if self._update_address(now) and self.sock is not None:
+            self._on_disconnect(now, "the collector's address has changed")
         try:
             if not self.is_connected:
                 self._connect(now)

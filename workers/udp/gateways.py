@@ -19,6 +19,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
 from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.system.clocks import wall_ms
+from workers.udp.configured_names import ConfiguredNames
 from workers.udp.dns_store import LastKnownDnsResults
 from workers.udp.media import MediaRelayListUpdater
 
@@ -35,6 +36,7 @@ class GatewayConfigUpdater:
         tables = process_context.tables
         self._process_context = process_context
         self._worker = worker
+        self._configured_names = ConfiguredNames(process_context, worker)
         self._media_relay_updater = media_relay_updater
         self._gateway_definitions = GatewayDefinitionSource(process_context.config.node.runtime_dir, tables.gateways)
         self._gateway_state_store = GatewayStateStore(
@@ -66,6 +68,7 @@ class GatewayConfigUpdater:
         """Apply any changed gateway definitions to this worker, and refresh the gateways' resolved
         IP addresses. Called once a second.
         """
+        self._configured_names.tick()
         self.apply_updates_from_shared_memory()
         self._gateway_ip_addresses.refresh_addresses()
 

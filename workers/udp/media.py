@@ -6,11 +6,13 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.core.context import WorkerContext
+from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.media.anchoring import MediaAnchor
@@ -28,8 +30,9 @@ from workers.runtime.media_relays import (
     iter_media_relays,
     wrap_media_relays_as_gateways,
 )
+from workers.settings.host_values import is_host_name
 from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
-from workers.settings.value_types import parse_endpoint
+from workers.settings.value_types import Endpoint, parse_endpoint, parse_remote_endpoint
 from workers.udp.datagrams import receive_datagram, send_datagram
 
 _MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
@@ -52,13 +55,24 @@ class MediaRelaySockets:
         fd = self._fd_by_relay_address.get(relay_address)
         if fd is None:
             try:
-                fd = self._open_socket(relay_address)
-            except (OSError, ValueError):  # an address in another node's record may be invalid
+                fd = self._open_socket(relay_address, parse_endpoint(relay_address, DEFAULT_RTPENGINE_NG_PORT))
+            except (OSError, ValueError):  # a name that has not resolved, or an invalid address from another node
                 return
         send_datagram(fd, datagram)
 
-    def _open_socket(self, relay_address: str) -> int:
-        endpoint = parse_endpoint(relay_address, DEFAULT_RTPENGINE_NG_PORT)
+    def on_name_resolved(self, relay_address: str, result: NextHopResult) -> None:
+        """Connect the socket of a relay with a host name. It keeps its address while DNS lists that one, or none."""
+        found = sorted([(target.host.decode(), target.port) for target in result.targets])
+        sock = self.socket_by_fd.get(self._fd_by_relay_address.get(relay_address, -1))
+        for address in found:
+            with suppress(OSError):  # no route, or the other IP version
+                if sock is None:
+                    self._open_socket(relay_address, Endpoint(*address))
+                elif sock.getpeername()[:2] not in found:
+                    sock.connect(address)
+                return
+
+    def _open_socket(self, relay_address: str, endpoint: Endpoint) -> int:
         family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
@@ -95,6 +109,8 @@ class MediaRelayListUpdater:
     def __init__(self, process_context: ChildProcessContext, worker: WorkerContext, sockets: MediaRelaySockets) -> None:
         self._process_context = process_context
         self._relay_status_table = process_context.tables.gateways
+        self._worker, self._sockets = worker, sockets
+        self._named_relays: dict[str, Endpoint] = {}
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
         self._partly_disabled_set_relay_pairs: set[tuple[int, str]] | None = None
@@ -114,14 +130,21 @@ class MediaRelayListUpdater:
         self._media_anchoring_feature.music_on_hold_path = hold_music_path
         self._media_anchoring_feature.relays_with_playback_error.clear()
         self._relay_sets = relay_sets
+        for relay in iter_media_relays(relay_sets):
+            endpoint = parse_remote_endpoint(relay.uri, DEFAULT_RTPENGINE_NG_PORT)
+            if is_host_name(endpoint.host):
+                self._named_relays[relay.uri] = endpoint
         self._partly_disabled_set_relay_pairs = None
         self.tick()
 
     def tick(self) -> None:
-        """Apply the operator's commands that enable or disable media relays to this worker.
+        """Follow the relays' host names, and apply the operator's commands that enable or disable relays.
 
         This is called once a second and whenever the list of relays changes.
         """
+        for relay_address, endpoint in self._named_relays.items():
+            on_resolved = partial(self._sockets.on_name_resolved, relay_address)
+            self._worker.next_hop_resolver(endpoint.host.encode(), endpoint.port, b"udp", on_resolved)
         sets, state_store = self._relay_sets, self._relay_enabled_states
         disabled = {
             (set_id, entry.uri)

@@ -442,6 +442,9 @@ def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:
     `kind` is the queried record type, such as "SRV". A name without such records gives an empty
     result, not a failure.
     """
+    if error == pycares.errno.ARES_ENOTFOUND:
+        # pycares hides the SOA record, but c-ares responds from its own cache for the negative TTL (RFC 2308 §5).
+        return DnsResult(ttl=1)
     if error is not None or not result:
         return DnsResult(failed=error is not None and error not in _NO_RECORDS_ERRORS)
     # The answer section also has the CNAME records that lead to the name, and their TTLs count too.

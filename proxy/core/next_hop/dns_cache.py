@@ -49,7 +49,7 @@ class DnsResult(NamedTuple):
     """
 
     records: tuple[bytes, ...] | tuple[Srv, ...] | tuple[Naptr, ...] = ()
-    ttl: int = 0  # seconds; ignored for a negative result, where `DnsCache` has its own
+    ttl: int = 0  # seconds; if 0 in a negative result, `DnsCache` uses its own
     failed: bool = False  # timeout or server error
 
 
@@ -98,5 +98,5 @@ class DnsCache:
         if result.failed:
             return self.failure_ttl
         if not result.records:
-            return self.negative_ttl
+            return result.ttl or self.negative_ttl
         return min(result.ttl, self.max_ttl)

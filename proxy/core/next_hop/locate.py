@@ -15,7 +15,7 @@ import cython
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
 from proxy.core.next_hop.dns_cache import DNS_TIMEOUT, NO_SUCH_HOST, DnsQuery, DnsResult, Naptr, Srv
 from proxy.errors import NextHopUnreachable
-from proxy.limits.bounds import MAX_DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TARGETS
+from proxy.limits.bounds import MAX_DNS_ADDRESSES, MAX_DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.uri import Uri, parse_uri
 
@@ -56,6 +56,7 @@ class NextHopResult(NamedTuple):
 
     targets: tuple[Address, ...]
     failure_reason: str = ""
+    spare_targets: tuple[Address, ...] = ()  # beyond those that one request tries
 
 
 RandomFloatFunction: TypeAlias = Callable[[], float]
@@ -278,14 +279,16 @@ def _resolve_srv_targets(
     )
     results = yield queries
     targets: list[Address] = []
+    spare: list[Address] = []
     failed = False
     for index, result in enumerate(results):
         failed = failed or result.failed
-        for text in cast("tuple[bytes, ...]", result.records[:MAX_DNS_RECORDS]):
+        for position, text in enumerate(cast("tuple[bytes, ...]", result.records[:MAX_DNS_ADDRESSES])):
             port = srv_targets[index // len(ip_versions)].port
             address = _address_with_transport(address_if_ip_literal(text, port), transport, domain)
             if address is not None and address not in targets:
-                targets.append(address)
+                is_tried = position < MAX_DNS_RECORDS and len(targets) < MAX_RESOLVED_TARGETS
+                (targets if is_tried else spare).append(address)
     if targets:
-        return NextHopResult(tuple(targets[:MAX_RESOLVED_TARGETS]))
+        return NextHopResult(tuple(targets), "", tuple(spare[: MAX_DNS_ADDRESSES - len(targets)]))
     return NextHopResult((), DNS_TIMEOUT if failed else NO_SUCH_HOST)

@@ -130,7 +130,8 @@ class GatewayAddresses:
         """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""
         if dns_result.failure_reason in TEMPORARY_DNS_FAILURES:
             return
-        addresses, register_s = frozenset(dns_result.targets), gateway.definition.register
+        addresses = frozenset((*dns_result.targets, *dns_result.spare_targets))
+        register_s = gateway.definition.register
         if register_s and addresses and addresses != history.current:
             register_again_if_moved(
                 gateways.state_table, gateway.state_table_row, addresses, not history.current <= addresses

@@ -15,6 +15,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.revision import ConfigReloadCoordinator
+from workers.settings.policy_code import PolicyCode
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_shared_tables
 
@@ -84,7 +85,7 @@ def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         log_levels=log_levels,
         config_reload_state=reload_state,
         predecessor_last_heartbeat_at=0.0,
-        policy_bytecode=b"",
+        policy_bytecode=PolicyCode(compile("", "routing.py", "exec"), {}, {}).encode(),
         stream_tables=None,
         clusterer_mailbox=None,
     )

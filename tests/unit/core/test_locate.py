@@ -289,6 +289,7 @@ def test_huge_dns_results_are_truncated():
         zone[(record.target, "A")] = address_result(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
     located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert [target.port for target in located.targets] == [6000] * 8 + [6001] * 8
+    assert len({*located.targets, *located.spare_targets}) == 64
     assert [query.name for query in dns_queries[1:]] == [b"h%d.example.com" % i for i in range(8)]
 
 

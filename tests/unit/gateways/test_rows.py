@@ -454,7 +454,7 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
 
 
 def test_every_gateway_setting_has_an_entry_field() -> None:
-    others = GatewaySettings.model_fields.keys() - {*GatewayEntry._fields}
+    others = GatewaySettings.model_fields.keys() - {*GatewayEntry._fields, "each_address"}  # that multiplies entries
     assert others == {"listener", "register_seconds"}  # named `socket` and `register` in the entry
 
 

@@ -317,3 +317,12 @@ def test_ping_shows_only_the_advertised_address(registrar):
     ((datagram, _, _),) = clock.play(INTERVAL)
     assert parse(datagram).sent_by() == b"203.0.113.5:5070"
     assert LISTENER not in datagram
+
+
+@pytest.mark.parametrize(("advertised", "count"), [(b"203.0.113.5", 1), (b"172.17.0.3", 0)])
+def test_pings_continue_from_a_new_local_address_behind_nat(registrar, advertised, count):
+    registrar.register(CONTACT)
+    clock = Round(registrar)
+    clock.pings.listeners = {b"172.17.0.3:5060": 0}
+    clock.pings.advertised_addresses = (parse_address(advertised, 5060),)
+    assert [parse(ping[0]).sent_by() for ping in clock.play(INTERVAL)] == [b"203.0.113.5:5060"] * count

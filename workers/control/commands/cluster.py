@@ -38,14 +38,15 @@ class ClusterCommands(CommandGroup):
     @runs_in_control_process
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
-        """Show this node's synchronisation state, the reason for that state, and each peer's replication lag."""
+        """Show whether a failover would succeed, this node's synchronisation state, and each peer's replication lag."""
         status = self._read_status()
         statuses = [item["status"] for item in status["clusters"]]
         if cluster_id:
             statuses = [item for item in statuses if item["cluster_id"] == cluster_id]
             if not statuses:
                 raise CommandError(NOT_FOUND, "Cluster not found")
-        return {"Epoch": status["epoch"], "Clusters": statuses}
+        failover = {key: value for key, value in status.get("failover", {}).items() if key != "lasting"}
+        return {**({"Failover": failover} if failover else {}), "Epoch": status["epoch"], "Clusters": statuses}
 
     @runs_in_control_process
     @command

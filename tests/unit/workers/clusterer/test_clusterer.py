@@ -794,6 +794,7 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
         context.config = context.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
             cluster_topology=SimpleNamespace(nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append),
+            syncer_of_profile_and_rate_counts=SimpleNamespace(set_sites=lambda _: None),
             command_executor=SimpleNamespace(
                 discard_saved_remove_node_commands=lambda: calls.append("removed ones are back")
             ),

@@ -170,7 +170,7 @@ class World:
 
     def say(self, node: int, data: bytes) -> None:
         frame = decode_frame(data)
-        if frame.kind != FrameKind.HEARTBEAT:
+        if frame.kind not in (FrameKind.HEARTBEAT, FrameKind.NODE_REPORT):  # these are periodic
             self.log_lines.append(f"{self.now} node {node}: {describe_frame(frame)}")
 
     def send(self, node: int, channel: int, data: bytes) -> None:

@@ -16,7 +16,7 @@ COMMANDS = {name: method for each in commands_by_topic().values() for name, meth
 # Keys of dict literals that only wrap a list or another object, or that belong to no result.
 NOT_FIELDS = """
     AORs, Buckets, CALLEES, Capabilities, Carriers, Clusters, Contacts, Destinations, Dialog,
-    Dialogs, Domains, GW List, Gateways, Identifiers, Nodes, PARTITIONS, Partitions, Phones, Pipe,
+    Dialogs, Domains, Failover, GW List, Gateways, Identifiers, Nodes, PARTITIONS, Partitions, Phones, Pipe,
     Pipes, Processes, Profile, Profiles, Records, Registrant, Replication Nodes, Reports, Resources,
     SET, SETS, Subscriptions, Tables, Tuples, URLS, context, events, peers, trace destinations,
     arguments, at, begin, capability, cluster, clusterer, collector, core, databases, end, ends_at,

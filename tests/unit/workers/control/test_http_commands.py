@@ -318,3 +318,22 @@ def test_stalled_request_gets_408(context, monkeypatch, rest):
     monkeypatch.setattr(http_endpoint, "REQUEST_READ_TIMEOUT_S", 0.01)
     endpoint = HttpCommandEndpoint(context, ADDRESS, None, None, None)
     assert raw_http_response(endpoint, b"POST /mi HTTP/1.1\r\n" + rest).startswith(b"HTTP/1.1 408")
+
+
+def test_further_host_names_can_be_allowed(context):
+    assert http_request(context, "GET /", {"Host": "sip.voip.svc"}, host_names=["voip.svc"])[0] == 200
+
+
+@pytest.mark.parametrize(("source", "expected"), [("10.0.0.9", [True]), ("10.0.1.9", [])])
+def test_proxy_header_counts_only_from_listed_load_balancers(context, source, expected):
+    async def run(_line, operator):
+        senders.append("198.51.100.7" in repr(operator))
+        return b""
+
+    senders: list[bool] = []
+    control = ControlSettings.model_validate({"proxies": ["10.0.0.0/24"]})
+    context.config = context.config.model_copy(update={"control": control})
+    endpoint: Any = HttpCommandEndpoint(context, ADDRESS, run, CommandRegistry(context), ForkedProcessRunner(context))
+    request = b"PROXY TCP4 198.51.100.7 10.0.0.1 4000 80\r\nPOST /mi HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}"
+    raw_http_response(endpoint, request, source)
+    assert senders == expected

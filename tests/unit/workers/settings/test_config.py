@@ -134,7 +134,7 @@ def test_all_errors_are_reported_in_line_order(tmp_path):
     errors = config_errors(
         tmp_path,
         """\
-nodee = 3  # ["localhost:5060"
+nodee = 3  # ["192.0.2:5060"
 [node]
 id = 0
 domains = ["exa mplé", "ok.example"]
@@ -143,7 +143,7 @@ bogus = 1
 [listen]
 udp = [
   "127.0.0.1:5060",
-  "localhost:5060",
+  "192.0.2:5060",
   '0.0.0.0',
   "[::1]:99999",
   3,
@@ -172,8 +172,7 @@ enabled = true
         "5: [node] secret must have at least 16 characters",
         "6: unknown setting [node] bogus: valid names are id, domains, site, secret, runtime_dir, protected_mode",
         '8: [listen] udp 3 must be a string such as "192.0.2.1:5060"',
-        '10: [listen] udp "localhost:5060" is not an IP address: '
-        'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',
+        '10: [listen] udp "192.0.2:5060" is not an IP address: write "192.0.2.1:5060" or "[2001:db8::1]:5060"',
         '11: [listen] udp "0.0.0.0" is a wildcard address, but Via needs a specific one: list each address',
         '12: [listen] udp "[::1]:99999" has a port outside 1 to 65535',
         '16: [workers] udp must be an integer, not "two"',
@@ -262,8 +261,7 @@ def test_all_missing_packages_are_named():
         ),
         (
             '[resolver]\nnameservers = ["192.0.2.1", "dns.example"]',
-            '2: [resolver] nameservers "dns.example" is not an IP address: write "192.0.2.1:53" or '
-            '"[2001:db8::1]:53", not a host name',
+            '2: [resolver] nameservers "dns.example" is not an IP address: write "192.0.2.1:53" or "[2001:db8::1]:53"',
         ),
         ('[node]\nruntime_dir = "a\\u0000b"', '2: [node] runtime_dir "a\\u0000b" must be a file or directory path'),
         (
@@ -294,8 +292,7 @@ def test_all_missing_packages_are_named():
         ),
         (
             '[listen]\nudp = ["192.0.2.1\u00a0"]',
-            '2: [listen] udp "192.0.2.1\\u00a0" is not an IP address: '
-            'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',
+            '2: [listen] udp "192.0.2.1\\u00a0" is not an IP address: write "192.0.2.1:5060" or "[2001:db8::1]:5060"',
         ),
         ('[workers]\nudp = "4"', '2: [workers] udp must be an integer, not "4": remove the quotes'),
         ('[workers]\npure = "true"', '2: [workers] pure must be true or false, not "true": remove the quotes'),

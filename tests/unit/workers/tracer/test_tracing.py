@@ -517,4 +517,5 @@ def test_collector_may_have_ipv4_or_ipv6_address():
     for host, family in (("192.0.2.1", socket.AF_INET), ("[2001:db8::1]", socket.AF_INET6)):
         for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
             collector = create_trace_collector(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
-            assert (*collector.address, *collector.socket_family_and_type) == (host.strip("[]"), 9060, family, kind)
+            with collector._create_socket() as sock:
+                assert (*collector.address, sock.family, sock.type) == (host.strip("[]"), 9060, family, kind)

@@ -1,0 +1,153 @@
+"""Determines whether a failover would succeed now, and if not, why.
+
+The result is only reported. It never changes the node's health, because a difference between two nodes does not say
+which of them is right. Only the main cluster takes part, because further clusters span other sites.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import orjson
+from pydantic import ValidationError
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.frames import ClusterFrame
+from proxy.cluster.link import PeerLink
+from proxy.cluster.messages import FrameKind
+from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
+from proxy.errors import BadClusterFrame
+from proxy.shm.gateway_table import IS_DOWN_FIELD
+from workers.clusterer.fingerprints import compute_fingerprints
+from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
+from workers.clusterer.topology import ClusterTopology
+from workers.runtime.health_problems import list_health_problems
+from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
+from workers.settings.config_warnings import without_ignored
+from workers.settings.sections import Config
+from workers.system import keepalived
+from workers.system.version import VERSION
+
+REPORT_INTERVAL_MS: Final = 2_000
+WARNING_DELAY_MS: Final = 10_000  # a restart, or a reload of one node after the other, causes no warning
+_REPORT_TTL_MS: Final = 10_000
+_FINGERPRINT_INTERVAL_MS: Final = 30_000  # certificates change without a reload
+
+
+class FailoverReadiness:
+    """Exchanges node reports with the peers, and evaluates them."""
+
+    def __init__(self, topology: ClusterTopology, list_local_virtual_ips: Callable[[], list[str]]) -> None:
+        self._topology, self._context = topology, topology.process_context
+        self._list_local_virtual_ips = list_local_virtual_ips
+        self._own_report = NodeReport()
+        self._peer_reports: dict[int, tuple[NodeReport, int]] = {}  # with their expiry times
+        self._fingerprinted_config: Config | None = None
+        self._next_report_at = self._next_fingerprint_at = 0
+        self._problem_since: dict[str, int] = {}
+        topology.cluster_created_callbacks.append(
+            lambda cluster: cluster.register_frame_handler(FrameKind.NODE_REPORT, self._on_report_frame)
+        )
+
+    def _on_report_frame(self, link: PeerLink, frame: ClusterFrame, now: int, _wall: int) -> None:
+        try:
+            self._peer_reports[link.peer_node_id] = NodeReport.model_validate_json(frame.body), now + _REPORT_TTL_MS
+        except ValidationError:
+            raise BadClusterFrame("invalid node report") from None
+
+    def tick(self, now: int, link_faults: dict[int, str]) -> dict[str, Any]:
+        """Send this node's report if it is due. Return the `Failover` part of `cluster_status`.
+
+        `link_faults` says why peers are unreachable, where that is known.
+        """
+        config = self._context.config
+        if (cluster := self._topology.clusters.get(config.cluster.id)) is None:
+            return {}
+        reachable = {node: link for node, link in cluster.link_by_peer.items() if link.next_hop_node_id}
+        if now >= self._next_report_at or self._list_local_virtual_ips() != self._own_report.virtual_ips:
+            self._next_report_at, self._own_report = now + REPORT_INTERVAL_MS, self._build_report(now)
+            for link in reachable.values():
+                cluster.outbox.send_frame(link, FrameKind.NODE_REPORT, 0, self._own_report.model_dump_json().encode())
+        reports = {
+            node: each for node, (each, until) in self._peer_reports.items() if node in reachable and now < until
+        }
+        reports[config.node.id] = self._own_report
+        problems = [*self._find_peer_problems(cluster, link_faults, now), *self._find_tag_problems(cluster)]
+        if unknown := sorted(reachable.keys() - reports.keys()):
+            problems += (f"node {node} cannot be checked: it is starting, or runs version 1.0" for node in unknown)
+        else:
+            problems += find_address_problems((x.address for x in config.cluster.tags.values() if x.address), reports)
+        problems = without_ignored(config, [*problems, *find_report_problems(config.node.id, reports)])
+        self._problem_since = {text: self._problem_since.get(text, now) for text in problems}
+        return {
+            "ready": not problems,
+            "problems": problems,
+            "lasting": [text for text, since in self._problem_since.items() if now - since >= WARNING_DELAY_MS],
+            "members": [
+                {
+                    "node_id": node,
+                    "role": _describe_role(cluster, node),
+                    "version": reports.get(node, NodeReport()).version,
+                }
+                for node in sorted([config.node.id, *cluster.link_by_peer])
+            ],
+        }
+
+    def _build_report(self, now: int) -> NodeReport:
+        context, config, fingerprints = self._context, self._context.config, self._own_report.fingerprints
+        if config is not self._fingerprinted_config or now >= self._next_fingerprint_at:
+            self._fingerprinted_config, self._next_fingerprint_at = config, now + _FINGERPRINT_INTERVAL_MS
+            fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
+        runs_vrrp = any(tag.address for tag in config.cluster.tags.values()) and keepalived.is_vrrp_running()
+        faults = [*self._find_local_faults()]
+        if runs_vrrp and not faults and keepalived.is_marked_as_failed():
+            faults.append("keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service")
+        return NodeReport(
+            version=VERSION,
+            python=sys.implementation.cache_tag,
+            site=config.node.site,
+            fingerprints=fingerprints,
+            virtual_ips=self._list_local_virtual_ips(),
+            runs_vrrp=runs_vrrp,
+            faults=faults,
+        )
+
+    def _find_local_faults(self) -> Iterator[str]:
+        tables, config = self._context.tables, self._context.config
+        storage = orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
+        if storage.get("away"):
+            yield "no database is reachable"
+        yield from (problem.reason for problem in list_health_problems(storage, tables.periodic_task_runs))
+        relays = iter_media_relays(build_media_relay_sets(config.media, {}))
+        rows = [tables.gateways.find_row(relay.name.encode()) for relay in relays]
+        if rows and not config.media.table and all(x >= 0 and tables.gateways.read_u32(x, IS_DOWN_FIELD) for x in rows):
+            yield "no media relay responds"
+
+    def _find_peer_problems(self, cluster: Cluster, link_faults: dict[int, str], now: int) -> Iterator[str]:
+        if not cluster.link_by_peer or not cluster.enabled:
+            yield "this node is disabled in the cluster, or has no enabled peer"
+            return
+        for node, link in cluster.link_by_peer.items():
+            if not cluster.membership.is_peer_enabled(node):
+                yield f"node {node} is disabled in the cluster"
+            elif not link.next_hop_node_id:
+                yield f"node {node} {link_faults.get(node, 'is down or unreachable')}"
+            elif describe_peer_status(cluster, link, now) != UP_TO_DATE_TEXT:
+                yield f"node {node} is not synchronised: see `sipherd ctl cluster_status`"
+        if not cluster.anti_entropy.is_synced():
+            yield f"node {cluster.settings.node} is not synchronised: see `sipherd ctl cluster_status`"
+
+    def _find_tag_problems(self, cluster: Cluster) -> Iterator[str]:
+        for name, tag in self._context.config.cluster.tags.items():
+            holder = cluster.sharing_tags.get(name).active_node
+            if not tag.address and _describe_role(cluster, holder) != "active":
+                yield f"no reachable node is active for the sharing tag {name}: run clusterer_shtag_set_active"
+
+
+def _describe_role(cluster: Cluster, node: int) -> str:
+    link, tags = cluster.link_by_peer.get(node), cluster.sharing_tags
+    if node != cluster.settings.node and not (link and link.next_hop_node_id):
+        return "unknown"
+    return "active" if not tags.names or any(tags.get(name).active_node == node for name in tags.names) else "standby"
