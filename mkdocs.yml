@@ -49,9 +49,11 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Getting started:
+      - See a failover in one minute: demo.md
       - Your first call: first-call.md
       - A provider with two nodes: provider.md
       - Installation: install.md
+      - Docker, Podman and Kubernetes: containers.md
       - Scope and limitations: scope.md
   - Routing:
       - Write a routing policy: policy.md
@@ -72,6 +74,7 @@ nav:
   - Reaching phones:
       - TCP, TLS and WebSocket (WebRTC): transports.md
       - NAT traversal: nat.md
+      - Host names and changing addresses: addresses.md
       - Media relay with rtpengine: media.md
       - Browser phones with WebRTC: webrtc.md
       - Mobile push notifications: mobile.md

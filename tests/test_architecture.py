@@ -285,6 +285,8 @@ STARTERS = {
     "workers.cli.quick_commands",
     "workers.cli.process_roles",
     "workers.cli.start",
+    "workers.demo.node",
+    "workers.demo.scenario",
 }
 # These run in the command line or in a fork of the control process, and open the databases with
 # the code of the storage process.

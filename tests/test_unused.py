@@ -24,7 +24,7 @@ USED_ELSEWHERE = {
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
         "__call__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
-        "mtime", "reducer_override", "submodule_search_locations",
+        "connection_made", "datagram_received", "mtime", "reducer_override", "submodule_search_locations",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",

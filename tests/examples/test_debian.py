@@ -16,7 +16,9 @@ PROGRAMS = {
     "useradd": 'echo "useradd $*" >>"$LOG"',
     "install": 'for folder; do :; done; mkdir -p "$folder"',  # -d ... DIRECTORY
     "python3": 'mkdir -p "$3/bin" && printf "#!/bin/sh\\n" >"$3/bin/pip" && chmod +x "$3/bin/pip"',
-    "runuser": 'shift 3; cat "$1"',  # prints what the test has stored as the output of `sipherd check`
+    # for `sipherd check`, prints what the test has stored in place of the program
+    "runuser": 'shift 3; [ "$2" = upgrade ] || exec cat "$1"; echo "$*" >>"$LOG"; exit "${UPGRADE_STATUS-0}"',
+    "journalctl": "",
     "systemctl": 'echo "systemctl $*" >>"$LOG"',
 }
 
@@ -74,7 +76,14 @@ def test_upgrade_keeps_previous_version(machine):
     assert machine.versions == ["sipherd", "sipherd-2", "sipherd-3"]
     assert os.readlink(machine.directory / "opt/sipherd") == "sipherd-3"
     assert settings.read_text() == "# ours\n"
-    assert machine.log.read_text().count("--signal=USR2 sipherd") == 3
+    assert machine.log.read_text().count("sipherd upgrade") == 3
+
+
+@pytest.mark.parametrize(("status", "result", "is_signalled"), [(1, 1, False), (4, 1, False), (3, 0, True)])
+def test_installation_fails_if_the_server_refuses_the_upgrade(machine, monkeypatch, status, result, is_signalled):
+    monkeypatch.setenv("UPGRADE_STATUS", str(status))
+    assert machine.run("postinst", "configure", "1").returncode == result
+    assert ("--signal=USR2" in machine.log.read_text()) == is_signalled
 
 
 def test_upgrade_that_would_lose_a_library_is_refused(machine):

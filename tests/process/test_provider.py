@@ -2,7 +2,7 @@
 
 Only steps that would change this machine are faked: packages, users and services. Addresses are
 mapped into 127.0.0.0/8, and /etc, /opt, /usr and /var into a directory. The virtual IP is mapped to
-each server's own address.
+another address on each server.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import socket
 import ssl
+import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -97,18 +98,15 @@ def test_following_provider_guide_yields_working_calls(
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
-    copy, make_key, check_status = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
-    second.run(copy)
-    keys = [first.run(make_key), second.run(make_key.replace("--node 1", "--node 2"))]
+    init, join, check_status = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
+    first.run(init)
+    second.run(join)
+    assert "Failover" in second.run(check_status)
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
-    swaps = {"2 =": "1 =", "2.10:": "2.11:", "2.11:": "2.10:"}
-    swapped = re.sub(r"2 =|2\.1[01]:", lambda match: swaps[match[0]], block)
-    for machine, text, key in ((first, block, keys[1]), (second, swapped, keys[0])):
-        line = re.search(r"^peer_keys = .*", key, re.MULTILINE)
-        assert line, key
-        with (machine.cwd / "sipherd.toml").open("a") as file:
-            file.write(machine.localize(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE)))
-        machine.run(check_status)
+    for machine in machines:
+        written = tomllib.loads((machine.directory / "etc/sipherd/sipherd.toml").read_text())
+        assert written["cluster"] == tomllib.loads(machine.localize(block))["cluster"]
+        machine.address = machine.virtual_ip
     assert send(first, "REGISTER") == 200
     # once the user has been replicated from the first server
     wait_for(lambda: send(second, "REGISTER") == 200)

@@ -26,6 +26,7 @@ from tests.process.cluster_harness import Pair, are_equal, has_binding, register
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, is_alive, wait_for
 from tests.support.servers.stream_phone import StreamPhone
+from workers.control.upgrade import upgrade_server
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
@@ -163,7 +164,8 @@ def test_incompatible_version_is_rejected_with_reason(running, programs):
     before = running.children()
     for number, (name, (edits, reason)) in enumerate(BROKEN_VERSIONS.items(), 2):
         programs.install(str(number), edits)
-        upgrade(running, "upgrade refused")
+        with pytest.raises(SipherdError, match="has refused the upgrade"):
+            upgrade_server(running.runtime_dir)
         assert reason in running.log, name
     assert running.children() == before
     assert versions(running) == {"1"}

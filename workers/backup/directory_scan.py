@@ -57,7 +57,7 @@ class DirectoryScan:
         return self._find_directory_obstacle(path) if path.is_dir() else self._find_file_obstacle(path)
 
     def _find_directory_obstacle(self, path: Path) -> str:
-        if path.samefile(self._config.node.runtime_dir):
+        if self._config.node.runtime_dir.exists() and path.samefile(self._config.node.runtime_dir):
             return RUNTIME_DIR_NOTE
         if os.path.realpath(path) in map(os.path.expanduser, _SHARED_DIRECTORIES):
             return "its other files, because other programs use this directory too"

@@ -32,6 +32,7 @@ _COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
     "db": "Manage databases and users.",
     "cdr": "Process CDR files.",
+    "cluster": "Set up a pair of nodes with a virtual IP.",
 }
 
 
@@ -83,6 +84,13 @@ CONFIG_ARGUMENT: Final = _declare_argument(
     metavar="FILE",
     default=DEFAULT_CONFIG_PATH,
     help="configuration file (default: %(default)s)",
+)
+_KEEPALIVED_ARGUMENT: Final = _declare_argument(
+    "--keepalived",
+    type=Path,
+    metavar="FILE",
+    default="/etc/keepalived/keepalived.conf",
+    help="keepalived's file (default: %(default)s)",
 )
 _SIP_USER_ARGUMENT: Final = _declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
 
@@ -164,6 +172,14 @@ def run_server(config: Path) -> None:
     quick_commands.run(config)
 
 
+@register_subcommand("demo", _declare_argument("--keep", action="store_true", help="keep running for your softphone"))
+def show_failover(keep: bool) -> int:
+    """Show a failover between two local nodes during calls. Exit status 1 if a call is lost."""
+    from workers.demo.scenario import run_demo
+
+    return run_demo(keep)
+
+
 @register_subcommand("stop", CONFIG_ARGUMENT)
 def stop(config: Path) -> int:
     """Stop the server and wait for it to exit. A frozen server is killed."""
@@ -174,6 +190,15 @@ def stop(config: Path) -> int:
 def reload(config: Path) -> int:
     """Reload the configuration and the policy. Exit status 1 if the reload is rejected."""
     return quick_commands.reload(config)
+
+
+@register_subcommand("upgrade", CONFIG_ARGUMENT)
+def upgrade_in_place(config: Path) -> None:
+    """Switch the running server to the installed version. Exit status 1 if it keeps the old one."""
+    from workers.control.upgrade import upgrade_server
+
+    upgrade_server(runtime_dir(config))
+    print("upgraded")
 
 
 @register_subcommand("check", CONFIG_ARGUMENT)
@@ -233,6 +258,48 @@ def keygen(file: Path, node: str) -> None:
     print(f"The public key is {public_key}")
     print("On every other node, in [cluster]:")
     print(f'peer_keys = {{ {node} = "{public_key}" }}')
+
+
+@register_subcommand(
+    "cluster init",
+    _declare_argument("addresses", nargs="+", metavar="ADDRESS", help="the permanent IP address of each node"),
+    _declare_argument("--virtual-ip", required=True, metavar="IP", help="the address for phones and carriers"),
+    _KEEPALIVED_ARGUMENT,
+    CONFIG_ARGUMENT,
+)
+def cluster_init(addresses: list[str], virtual_ip: str, keepalived: Path, config: Path) -> None:
+    """Make this node the first of a cluster. Writes the key, the settings and keepalived's file."""
+    from workers.cluster_setup.first_node import init_cluster
+
+    print(*init_cluster(config, addresses, virtual_ip, keepalived), sep="\n")
+
+
+@register_subcommand("cluster export", CONFIG_ARGUMENT)
+def cluster_export(config: Path) -> None:
+    """Write the configuration, the policy and the secret keys to standard output."""
+    from workers.cluster_setup.joining import export_config
+
+    if sys.stdout.isatty():
+        raise SipherdError("the output has secret keys: pipe it into `sipherd cluster join` on the other node")
+    export, notes = export_config(config)
+    print(export)
+    sys.stderr.writelines(f"{note}\n" for note in notes)
+
+
+@register_subcommand(
+    "cluster join",
+    _declare_argument("--node", type=int, metavar="ID", help="this node's ID (default: the peer with a local address)"),
+    _KEEPALIVED_ARGUMENT,
+    CONFIG_ARGUMENT,
+)
+def cluster_join(node: int | None, keepalived: Path, config: Path) -> None:
+    """Install or update the configuration from another node.
+
+    Example: ssh NODE sipherd cluster export | sipherd cluster join
+    """
+    from workers.cluster_setup.joining import join_cluster
+
+    print(*join_cluster(config, b"" if sys.stdin.isatty() else sys.stdin.buffer.read(), node, keepalived), sep="\n")
 
 
 @register_subcommand(

@@ -59,8 +59,10 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
-    secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
-    insecure = [("peer_keys = .*\nkey_file = .*", "insecure = true"), ("provisioned = .*", "")]
+    secure = [("shared_key = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
+    insecure = [("key_file = .*\nshared_key = .*", "insecure = true"), ("provisioned = .*", "")]
+    # version 1.0.0 must be able to read the result
+    nodes = f'bind = "tcp://{NODE_IPS[node]}:5555"\npeers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'
     return replace_patterns(
         server,
         ("id = 1", f"id = {node}"),
@@ -71,8 +73,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
         (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
     ) + replace_patterns(
         cluster,
-        ("bind = .*", f'bind = "tcp://{NODE_IPS[node]}:5555"'),
-        ("peers = .*", f'peers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'),
+        ("peers = .*", nodes),
         *(secure if peer_key else insecure),
         ("tags = .*", "anycast = true" if is_anycast else r"\g<0>"),
     )

@@ -27,12 +27,12 @@ PROGRAMS = {
     "package": "",
     "chown": "",
     "runuser": 'shift 3; exec "$@"',  # -u sipherd --
-    # HOST:FILE... . ; also rewrites /var in the files to this machine's
-    "scp": 'there=${ROOT%/*}/${1%%:*}; for file in "${@:1:$#-1}"; do cp "$there${file#*:"$ROOT"}" .; done\n'
-    'sed -i "s|$there/|$ROOT/|" *.toml',
-    "sipherd": '[[ $1 == keygen ]] || set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
+    # HOST sipherd...; also rewrites the other machine's /var and virtual IP in the output to this machine's
+    "ssh": 'there=${ROOT%/*}/$1; ETC=$there/etc "${@:2}" | sed "s|$there/|$ROOT/|g; s|${1}0|${ROOT##*/}0|g"',
+    "sipherd": '[[ $2 != init && $2 != join ]] || set -- "$@" --keepalived "$ETC/keepalived/keepalived.conf"\n'
+    'set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
     f'PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"',
-    "systemctl": '[[ $* != "enable sipherd" && $* != *keepalived ]] || exit 0\n'
+    "systemctl": '[[ "$* " == *" sipherd "* ]] || exit 0\n'
     "[[ ! -e $ROOT/log ]] || sipherd stop &>/dev/null\n"
     'touch "$ROOT/log"; runs() { grep -c " running " "$ROOT/log"; }; before=$(runs)\n'
     'sipherd run &>>"$ROOT/log" </dev/null &\n'
@@ -48,6 +48,7 @@ class Machine:
     def __init__(self, directory: Path, address: str, port: int) -> None:
         self.directory = directory
         self.address = address
+        self.virtual_ip = f"{address}0"
         self.port = port
         self.cwd = SOURCES  # the reader's current directory
         for name in ("bin", "etc/sipherd", "etc/keepalived", "opt/sipherd/share", "var/lib/sipherd"):
@@ -61,7 +62,8 @@ class Machine:
     def localize(self, text: str) -> str:
         """Rewrite the guide's paths, addresses and ports for this machine."""
         text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.directory}/\1/", text)
-        text = text.replace("./package", "package").replace("192.0.2.100", self.address)
+        text = text.replace("./package", "package").replace("192.0.2.100", self.virtual_ip)
+        text = text.replace("192.0.2.10 192.0.2.11", "192.0.2.10:5555 192.0.2.11:5555")
         text = re.sub(r"sip:(203\.0\.113\.\d|192\.0\.2\.20)", rf"sip:\1:{self.port}", text)
         for documented, local in ADDRESSES.items():
             text = re.sub(rf"{re.escape(documented)}(?!\d)", local, text)

@@ -1,0 +1,110 @@
+"""`sipherd cluster init`: rewrites a single node's configuration into one that all nodes of a cluster can use."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Iterator
+from ipaddress import ip_address
+from itertools import count
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import zmq
+
+from proxy.errors import SipherdError
+from workers.cluster_setup.host_files import NODE_ID_FILE, changing_files
+from workers.cluster_setup.toml_edit import set_setting
+from workers.settings.cluster import CLUSTER_PORT
+from workers.settings.file import load_config
+from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.sections import Config
+from workers.settings.toml_file import read_config_text
+from workers.settings.value_types import Endpoint, parse_endpoint
+from workers.system.kernel_sockets import is_local_address
+
+_KEY_FILE: Final = "cluster.key"
+_SECRET_FILE: Final = "node.secret"
+_LOCAL_DATABASE_HOSTS: Final = (None, "localhost", "127.0.0.1", "::1")
+
+
+def init_cluster(path: Path, addresses: list[str], virtual_ip: str, keepalived_file: Path) -> list[str]:
+    """Write the cluster settings, the keys and keepalived's file; return the lines to print."""
+    config = load_config(path)
+    if config.cluster.is_clustering_enabled:
+        raise SipherdError(f"{path} already has a cluster: to add a node, list it in [cluster] peers")
+    virtual_ip = _parse_address(virtual_ip).host
+    nodes = _number_nodes(config.node.id, [*map(_parse_address, addresses)], virtual_ip)
+    text, directory, own_ip = read_config_text(path), config.path.parent, nodes[config.node.id].host
+    changes = [*_move_listeners(config, virtual_ip), *_list_cluster_settings(config, nodes, virtual_ip)]
+    with changing_files(config.node.runtime_dir) as files:
+        if config.node.secret in (None, *PUBLIC_EXAMPLE_SECRETS):
+            files.write(directory / _SECRET_FILE, f"{secrets.token_hex(32)}\n".encode())
+            changes.append(("node", "secret", f'"file:{_SECRET_FILE}"'))
+        for change in reversed(changes):  # a new setting goes to the top of its section
+            text = set_setting(text, *change)
+        files.write(directory / NODE_ID_FILE, b"%d\n" % config.node.id)
+        files.write(directory / _KEY_FILE, zmq.curve_keypair()[1] + b"\n")
+        files.write(path, text.encode())
+        files.write_keepalived_config(load_config(path), keepalived_file)
+    return [
+        *files.messages,
+        *_find_node_specific_lines(path, text, own_ip),
+        f"This is node {config.node.id}. Restart sipherd, and start sipherd-health and keepalived.",
+        f"On each other node, run: ssh {own_ip} sipherd cluster export | sipherd cluster join",
+    ]
+
+
+def _parse_address(text: str) -> Endpoint:
+    try:
+        return parse_endpoint(f"[{text}]" if text.count(":") > 1 and "[" not in text else text, CLUSTER_PORT)
+    except ValueError:
+        raise SipherdError(f"{text} is not an IP address such as 192.0.2.10") from None
+
+
+def _number_nodes(own_id: int, endpoints: list[Endpoint], virtual_ip: str) -> dict[int, Endpoint]:
+    """Assign the node IDs. This node keeps its own, which its stored calls and CDRs have."""
+    if len(endpoints) < 2 or len({virtual_ip, *(each.host for each in endpoints)}) <= len(endpoints):
+        raise SipherdError("give the permanent addresses of at least two nodes, and another address as the virtual IP")
+    own = next((each for each in endpoints if is_local_address(each.host)), None)
+    if own is None:
+        raise SipherdError("none of the nodes' addresses is assigned to this host")
+    free_ids = (number for number in count(1) if number != own_id)
+    return {own_id if each == own else next(free_ids): each for each in endpoints}
+
+
+def _move_listeners(config: Config, virtual_ip: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the changes that replace the node's SIP address with the virtual IP."""
+    hosts = [host for host in config.listen.hosts if not ip_address(host).is_loopback] or config.listen.hosts
+    if len(hosts) > 1:
+        raise SipherdError("[listen] has several addresses, which need a virtual IP each: see docs/ha-virtual-ip.md")
+
+    def move(listener: Endpoint) -> str:
+        local = Endpoint(virtual_ip, listener.port) if listener.host in hosts else listener
+        return f"{local}={listener.advertised}" if listener.advertised else str(local)
+
+    for transport, listeners in config.listen.by_transport.items():
+        if listeners:
+            yield "listen", transport, json.dumps([*map(move, listeners)])
+
+
+def _list_cluster_settings(
+    config: Config, nodes: dict[int, Endpoint], virtual_ip: str
+) -> Iterator[tuple[str, str, str]]:
+    yield "node", "id", f'"file:{NODE_ID_FILE}"'
+    yield "dialog" if config.dialog.enabled else "location", "sharing_tag", '"vip"'
+    yield "cluster", "peers", "{ " + ", ".join(f'{node} = "tcp://{nodes[node]}"' for node in sorted(nodes)) + " }"
+    yield "cluster", "key_file", f'"{_KEY_FILE}"'
+    yield "cluster", "shared_key", "true"
+    yield "cluster", "tags", f'{{ vip = {{ address = "{virtual_ip}" }} }}'
+    yield "cluster", "seed", "true"
+    databases = config.storage.sql_urls if config.needs_storage_process else ()
+    if databases and all(urlsplit(url).hostname in _LOCAL_DATABASE_HOSTS for url in databases):
+        yield "cluster", "provisioned", "true"
+
+
+def _find_node_specific_lines(path: Path, text: str, own_ip: str) -> Iterator[str]:
+    for number, line in enumerate(text.splitlines(), 1):
+        if not line.startswith(("peers", "#")) and any(own_ip + end in line for end in ":\"']"):
+            yield f"{path}:{number} still has {own_ip}. If each node needs its own address there, name the interface."

@@ -1,0 +1,179 @@
+"""The demo's user agent, which plays the phones and the carrier. It shares no code with the server that it observes."""
+
+from __future__ import annotations
+
+import asyncio
+import email
+import re
+import secrets
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+
+from workers.demo.audio import AudioStream
+
+_T1_S: Final = 0.5
+_MAX_TRANSMISSIONS: Final = 10
+_COMPACT_NAMES: Final = {"Via": "v", "From": "f", "To": "t", "Call-ID": "i", "Contact": "m"}
+
+
+class SipMessage:
+    """A received request or response. The `status` of a request is 0."""
+
+    def __init__(self, data: bytes) -> None:
+        start_line, _, rest = data.decode(errors="replace").partition("\r\n")
+        head, _, self.body = rest.partition("\r\n\r\n")
+        self._headers = email.message_from_string(head)
+        self.status = int(match[1]) if (match := re.match(r"SIP/2.0 (\d+)", start_line)) else 0
+        self.method = self["CSeq"].rpartition(" ")[2]
+
+    def __getitem__(self, name: str) -> str:
+        names = name.lower(), _COMPACT_NAMES.get(name)
+        return ", ".join(str(value) for key, value in self._headers.items() if key.lower() in names)
+
+
+@dataclass
+class Leg:
+    """One party's state of a dialog, or of a request outside any dialog."""
+
+    local: str
+    remote: str
+    target: str
+    call_id: str = field(default_factory=lambda: secrets.token_hex(8))
+    routes: list[str] = field(default_factory=list)
+    cseq: int = 0
+
+
+class Phone(asyncio.DatagramProtocol):
+    """A UDP user agent that answers every call and echoes its audio."""
+
+    transport: asyncio.DatagramTransport
+
+    def __init__(self, user: str, server: tuple[str, int]) -> None:
+        self.user = user
+        self.calls: dict[str, AudioStream] = {}  # by Call-ID
+        self._server = server
+        self._tag = secrets.token_hex(4)
+        self._pending: dict[tuple[str, str], asyncio.Future[SipMessage]] = {}  # by Call-ID and CSeq
+        self._ended_calls: set[str] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the socket."""
+        self.transport = cast("asyncio.DatagramTransport", transport)
+
+    def datagram_received(self, data: bytes, _source: Any) -> None:
+        """Respond to a request, or complete the transaction of a final response."""
+        message = SipMessage(data)
+        if message.status >= 200 and (result := self._pending.pop((message["Call-ID"], message["CSeq"]), None)):
+            result.set_result(message)
+        elif message.method and not message.status:
+            self._start_task(self._on_request(message))
+
+    @property
+    def address(self) -> str:
+        """The host and port of the SIP socket."""
+        return "{}:{}".format(*self.transport.get_extra_info("sockname"))
+
+    async def register(self) -> bool:
+        """Register for an hour; return True on success."""
+        leg = self._create_leg(self.user)
+        leg.target = "sip:{}:{}".format(*self._server)
+        return await self._request(leg, "REGISTER") is not None
+
+    async def ping(self, timeout_s: float) -> bool:
+        """Send one OPTIONS to the server; return True if it responds with 200 in time."""
+        return await self._request(self._create_leg(""), "OPTIONS", transmissions=1, interval_s=timeout_s) is not None
+
+    async def call(self, user: str) -> Leg | None:
+        """Call a user or a number and send audio; return None unless the call is answered."""
+        leg, audio = self._create_leg(user), await self._open_audio(is_echo=False)
+        if (answer := await self._request(leg, "INVITE", audio.sdp)) is None:
+            audio.transport.close()
+            return None
+        leg.remote, leg.target = answer["To"], answer["Contact"].strip("<>")
+        leg.routes = re.findall("<[^>]*>", answer["Record-Route"])[::-1]
+        self.transport.sendto(self._build_request(leg, "ACK"), self._server)
+        audio.apply_remote_sdp(answer.body)
+        self.calls[leg.call_id] = audio
+        self._start_task(audio.play())
+        return leg
+
+    async def hang_up(self, leg: Leg) -> bool:
+        """End a call; return True if it was still established and the BYE got a 200."""
+        return self._end_call(leg.call_id) and await self._request(leg, "BYE") is not None
+
+    def _create_leg(self, user: str) -> Leg:
+        domain = "{}:{}".format(*self._server)
+        target = f"sip:{user}@{domain}" if user else f"sip:{domain}"
+        return Leg(f"<sip:{self.user}@{domain}>;tag={self._tag}", f"<{target}>", target)
+
+    async def _open_audio(self, is_echo: bool) -> AudioStream:
+        audio, host = AudioStream(is_echo), self.transport.get_extra_info("sockname")[0]
+        await asyncio.get_running_loop().create_datagram_endpoint(lambda: audio, (host, 0))
+        return audio
+
+    def _end_call(self, call_id: str) -> bool:
+        if audio := self.calls.pop(call_id, None):
+            audio.transport.close()
+            self._ended_calls.add(call_id)
+        return audio is not None
+
+    def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(coroutine))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _request(
+        self, leg: Leg, method: str, sdp: str = "", transmissions: int = _MAX_TRANSMISSIONS, interval_s: float = _T1_S
+    ) -> SipMessage | None:
+        """Send a request and return its 200, or None after any other result."""
+        leg.cseq += 1
+        key, data = (leg.call_id, f"{leg.cseq} {method}"), self._build_request(leg, method, sdp)
+        result = self._pending[key] = asyncio.get_running_loop().create_future()
+        for _ in range(transmissions):
+            self.transport.sendto(data, self._server)
+            await asyncio.wait([result], timeout=interval_s)
+            if result.done():
+                return result.result() if result.result().status == 200 else None
+        del self._pending[key]
+        return None
+
+    async def _on_request(self, request: SipMessage) -> None:
+        call_id, is_in_dialog = request["Call-ID"], ";tag=" in request["To"]
+        if request.method == "INVITE" and not is_in_dialog and call_id not in self.calls:
+            self.calls[call_id] = await self._open_audio(is_echo=True)
+        if audio := self.calls.get(call_id):
+            audio.apply_remote_sdp(request.body)
+        if request.method == "ACK":
+            return
+        is_accepted = audio is not None or not is_in_dialog
+        if request.method == "BYE":
+            is_accepted = self._end_call(call_id) or call_id in self._ended_calls
+        lines = [
+            "SIP/2.0 200 OK" if is_accepted else "SIP/2.0 481 Call Does Not Exist",
+            *(
+                f"{name}: {request[name]}"
+                for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq")
+                if request[name]
+            ),
+            f"To: {request['To']}" + ("" if is_in_dialog else f";tag={self._tag}"),
+        ]
+        sdp = audio.sdp if audio and request.method == "INVITE" else ""
+        self.transport.sendto(self._encode(lines, sdp), self._server)
+
+    def _build_request(self, leg: Leg, method: str, sdp: str = "") -> bytes:
+        lines = [
+            f"{method} {leg.target} SIP/2.0",
+            f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{secrets.token_hex(8)}",
+            *(f"Route: {route}" for route in leg.routes),
+            "Max-Forwards: 70",
+            f"From: {leg.local}",
+            f"To: {leg.remote}",
+            f"Call-ID: {leg.call_id}",
+            f"CSeq: {leg.cseq} {method}",
+        ]
+        return self._encode(lines, sdp)
+
+    def _encode(self, lines: list[str], sdp: str) -> bytes:
+        content = ["Content-Type: application/sdp"] * bool(sdp) + [f"Content-Length: {len(sdp)}"]
+        return "\r\n".join([*lines, f"Contact: <sip:{self.user}@{self.address}>", *content, "", sdp]).encode()
