@@ -1,6 +1,5 @@
-# Runs one sipherd on each node labelled sipherd=yes. It uses the host network, because phones must reach it
-# at the address where they registered. [metrics] listen = "0.0.0.0:9090" serves the probes; restrict access
-# to that port to the cluster.
+# Two sipherd nodes that replicate their registrations; see docs/containers.md, also for the Secret. They use the host
+# network, so that each has a SIP address of its own. Restrict the ports 5555, 5556 and 9090 to the cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -8,23 +7,52 @@ metadata:
 data:
   sipherd.toml: |
     [node]
+    id = "ordinal"
     domains = ["example.com"]
+    secret = "file:/etc/sipherd-keys/node.secret"
     runtime_dir = "/var/lib/sipherd"
     protected_mode = true  # only local clients are served until [auth] is enabled
     [listen]
-    udp = ["NODE_IP:5060"]  # replaced on each node; write "[NODE_IP]:5060" for IPv6
+    udp = ["env:NODE_IP:5060"]
+    [cluster]
+    bind = "tcp://env:NODE_IP:5555"
+    peers = { 1 = "tcp://sipherd-0.sipherd:5555", 2 = "tcp://sipherd-1.sipherd:5555" }
+    key_file = "/etc/sipherd-keys/cluster.key"
+    shared_key = true
+    seed = true
     [metrics]
-    listen = "0.0.0.0:9090"
+    listen = "env:NODE_IP:9090"
 ---
-apiVersion: apps/v1
-kind: DaemonSet
+apiVersion: v1
+kind: Service
 metadata:
   name: sipherd
 spec:
+  clusterIP: None
+  publishNotReadyAddresses: true  # a starting pod must reach its peer
+  selector: { app: sipherd }
+  ports: [{ name: sip, port: 5060, protocol: UDP }]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: sipherd
+spec:
+  maxUnavailable: 1
   selector:
     matchLabels: { app: sipherd }
-  updateStrategy:
-    rollingUpdate: { maxUnavailable: 1 }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: sipherd
+spec:
+  serviceName: sipherd
+  replicas: 2
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: { app: sipherd }
   template:
     metadata:
       labels: { app: sipherd }
@@ -32,26 +60,16 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet  # otherwise the names of services do not resolve
       nodeSelector: { sipherd: "yes" }
+      shareProcessNamespace: true  # `sipherd reload` signals the server
+      securityContext: { runAsNonRoot: true, fsGroup: 5060, fsGroupChangePolicy: OnRootMismatch }
       # Draining after SIGTERM takes a few seconds; the final database writes may take ten.
       terminationGracePeriodSeconds: 20
-      initContainers:
-        - name: own-the-folder
-          image: sipherd
-          command: [chown, "5060:5060", /var/lib/sipherd]
-          securityContext: { runAsUser: 0 }
-          volumeMounts:
-            - { name: state, mountPath: /var/lib/sipherd }
-        - name: set-the-address
-          image: sipherd
-          command: [sh, -ec, 'cp -L /template/* /etc/sipherd/; sed -i "s/NODE_IP/$NODE_IP/g" /etc/sipherd/sipherd.toml']
-          env:
-            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-          volumeMounts:
-            - { name: template, mountPath: /template }
-            - { name: configuration, mountPath: /etc/sipherd }
       containers:
         - name: sipherd
-          image: sipherd
+          image: &image registry.example.com/sipherd:1.1.0
+          env:
+            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
           ports: [{ containerPort: 5060, protocol: UDP }]
           startupProbe:
             httpGet: { path: /live, port: 9090 }
@@ -66,14 +84,32 @@ spec:
             httpGet: { path: /live, port: 9090 }
             periodSeconds: 10
             failureThreshold: 3
-          volumeMounts:
+          volumeMounts: &mounts
             - { name: configuration, mountPath: /etc/sipherd }
+            - { name: keys, mountPath: /etc/sipherd-keys }
             - { name: state, mountPath: /var/lib/sipherd }
+        # The kubelet replaces the link ..data when the ConfigMap changes.
+        - name: reloader
+          image: *image
+          command:
+            - sh
+            - -c
+            - |
+              seen=$(readlink /etc/sipherd/..data)
+              while sleep 2; do
+                current=$(readlink /etc/sipherd/..data)
+                [ "$current" = "$seen" ] || sipherd reload
+                seen=$current
+              done
+          volumeMounts: *mounts
       volumes:
-        - name: template
-          configMap: { name: sipherd }
         - name: configuration
-          emptyDir: {}
-        # Registrations survive a new pod on the same node.
-        - name: state
-          hostPath: { path: /var/lib/sipherd, type: DirectoryOrCreate }
+          configMap: { name: sipherd }
+        - name: keys
+          secret: { secretName: sipherd, defaultMode: 0440 }
+  volumeClaimTemplates:
+    - metadata: { name: state }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: { storage: 2Gi }
