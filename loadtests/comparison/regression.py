@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from loadtests.nodes.servers import PROJECT_ROOT
+
 _NOISE_FACTOR: Final = 1.15  # the rounds of one run differ by about this much
 
 

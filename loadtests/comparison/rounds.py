@@ -16,6 +16,7 @@ from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.deployment import Deployment
+from loadtests.comparison.regression import regression_limit
 
 WARMUP_S: Final = 0.5
 # the lowest sample counts, so that deferred work is not mistaken for idle load

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from sqlalchemy import insert
 
+from loadtests.comparison.regression import regression_limit
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine import processes
 from loadtests.nodes.servers import DOMAIN, PASSWORD, PROJECT_ROOT, Kamailio, Server, Sipherd

@@ -20,6 +20,7 @@ import sys
 import time
 from pathlib import Path
 
+from loadtests.comparison.regression import regression_limit
 from loadtests.machine import processes
 from loadtests.machine.shaken_pki import (
     CertificateRepository,

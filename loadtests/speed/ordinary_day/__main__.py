@@ -21,6 +21,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from loadtests.comparison.regression import regression_limit
 from loadtests.comparison.report import format_table, format_with_range
 from loadtests.comparison.rounds import LoadFailed
 from loadtests.machine.isolation import enter_private_network

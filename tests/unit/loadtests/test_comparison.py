@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from loadtests.comparison import capacity, report, rounds
-from loadtests.comparison.cases import ALL_CASES
+from loadtests.comparison.cases import ALL_CASES, PROVIDER_TLS_CASES, VOIP_PROVIDER_BENCHMARKS
+from loadtests.comparison.regression import published_ratio, regression_limit
 from loadtests.comparison.rounds import LoadFailed, compare_cpu_costs, run_alternating_rounds
 from loadtests.nodes.setups import settings
+from loadtests.speed.registrations import PUBLISHED_TITLES
 
 RATE = 1_000
 
