@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.hooks import Feature
+from proxy.core.request import ServerRequest
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
@@ -164,9 +165,15 @@ class RequestStore(Feature):
     def store(self, key: bytes, forwarding_state: ForwardingState, expires_at: int) -> bool:
         """Store a request until the wall-clock second `expires_at`; return False if that fails."""
         origin, source = self.worker.registrar.rules.node, forwarding_state.source
-        data = forwarding_state.message.data
+        data = self._datagram_as_received(forwarding_state.message)
         row = StoredRequest(expires_at, origin, self.worker_pid, forwarding_state.listener, source.sockaddr, data)
         return self._write(key, row.encode_in_location_table_format())
+
+    def _datagram_as_received(self, message: Message) -> bytes:
+        """Return a request with its original body. A media relay that got its own SDP would send RTP to itself."""
+        server = self.worker.transaction_layer.get_server_transaction(message)
+        request = None if server is None else server.transaction_user
+        return request.datagram if isinstance(request, ServerRequest) else message.data
 
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""

@@ -10,8 +10,12 @@ import pytest
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.ended_call import build_call_history_entry
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session
+from proxy.features.stored_requests.request_store import RequestStore
+from proxy.shm.location_table import LocationTable
+from proxy.sip.message import parse
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from workers.settings.storage import DialogSettings
 
@@ -93,8 +97,9 @@ def test_ringing_call_moves_when_it_is_answered(office, reason, status, has_offe
 @pytest.mark.parametrize("fault", ["none", "restart", "crash"])
 @pytest.mark.parametrize(("status", "has_offer"), [(180, True), (183, True), (183, False)])
 def test_ringing_call_that_is_resumed_before_the_loss_is_noticed(office, fault, status, has_offer):
+    office.phone("bob", "rtp").call_status = 180
     CallSetupFailover(office.world.core, 1)
-    calls = connect(office, status=status, has_offer=has_offer)
+    calls = connect(office, status=status, kinds=("rtp", "rtp"), has_offer=has_offer)
     office.expected_warnings |= {"media relay returned an error", "media relay is down"}
     if fault != "none":
         office.restart_relay()
@@ -104,6 +109,16 @@ def test_ringing_call_that_is_resumed_before_the_loss_is_noticed(office, fault, 
     office.wait(3), calls[1].respond(200), office.wait(3)
     office.assert_connected(*calls)
     assert bool(office.dialogs()[0].media_summary) == (fault != "none")
+
+
+def test_ringing_call_is_stored_with_the_callers_own_sdp(office, tmp_path):
+    CallSetupFailover(office.world.core, 1), connect(office, status=180)
+    worker, setup = office.world.worker, load_pending_invite_state(*office.dialogs())
+    invite = worker.transaction_layer.get_server_transaction(parse(setup.invite)).transaction_user
+    store = RequestStore(worker, LocationTable.create(str(tmp_path / "requests"), 16), 1)
+    assert office.relay.host.encode() in invite.forwarding.message.data
+    store.on_invite_still_ringing(invite.forwarding, worker.wall + 25)
+    assert [row.raw_message for row in store.list_stored_requests()] == [invite.datagram]
 
 
 @each_reason
