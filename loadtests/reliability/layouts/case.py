@@ -131,7 +131,9 @@ class Case:
         first, second, now = one.audio, other.audio, self.deployment.scheduler.now
         if first is not None and second is not None:
             await expect(
-                "two-way audio", lambda: first.hears(second, now) and second.hears(first, now), _AUDIO_TIMEOUT_S
+                f"two-way audio through {first.destinations} and {second.destinations}",
+                lambda: first.hears(second, now) and second.hears(first, now),
+                _AUDIO_TIMEOUT_S,
             )
             heard_at = min(stream.reception.periods[-1][1] for stream in (first, second))
             period = max(one.final_response_at, other.final_response_at), heard_at

@@ -100,7 +100,9 @@ class _Trial:
         self._parties.run_until(lambda: False, 2.0)  # so that the period ends before the latest packets
         streams = [_list_streams(call) for call in self._calls]
         seconds = [count_silence_s([stream.reception for stream in both], period) for both in streams]
+        logs = "".join(node.log for node in self._pair.nodes)
         return {
+            "overloads": logs.count(": overloaded "),
             "moved": sum(map(_has_moved, self._calls)),
             "median_silence_s": round(median(seconds), 2),
             "longest_silence_s": round(max(seconds), 2),

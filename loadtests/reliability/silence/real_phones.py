@@ -2,8 +2,9 @@
 
     python -m loadtests.reliability.silence.real_phones [--nat] [--reset ack]
 
-Each phone has its default timers and is in a call with a carrier. The report has the seconds until it has registered
-again, and the seconds in which the carrier received no RTP from it; null if it is not back within `--seconds`.
+Each phone has its default timers and is in a call with a carrier. The report has the seconds until its connection is
+reset and until it has registered again, and the seconds in which the carrier received no RTP from it; null means not
+within `--seconds`. The test fails if a connection is not reset.
 This needs what `reliability.silence` and `reliability.browsers` need, and baresip.
 """
 
@@ -33,6 +34,7 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 from tests.support.baresip_runner import Baresip
 
 _TONE_HZ, _SETUP_TIMEOUT_S = 440, 30.0
+_FIGURES: Final = ("reset_s", "registered_s", "silence_s")
 Dial = Callable[[str], object]
 
 
@@ -64,6 +66,13 @@ def _read_sources(pair: AnchoringPair, user: str) -> set[str]:
     return {contact["Received"] for contact in pair.standby_node.bindings().get(f"{user}@{DOMAIN}", ())}
 
 
+def _is_connected(source: str) -> bool:
+    """Return True if a phone still has a TCP socket with the port of a binding's source; the NAT keeps ports."""
+    port = int(source.partition(";")[0].rpartition(":")[2])
+    sockets = Path("/proc/thread-self/net/tcp").read_text().splitlines()
+    return any(line.split()[1].endswith(f":{port:04X}") for line in sockets)
+
+
 def _place_call(pair: AnchoringPair, user: str, dial: Dial, call: Call) -> Reception:
     """Call the carrier, and return what it receives."""
     assert wait_until(lambda: bool(_read_sources(pair, user)), _SETUP_TIMEOUT_S, 0.2), f"{user} does not register"
@@ -79,18 +88,19 @@ def _cut_power(pair: AnchoringPair, receptions: dict[str, Reception], seconds: f
     """Cut the power, and return the figures of each user."""
     time.sleep(3)
     old_sources = {user: _read_sources(pair, user) for user in receptions}
-    registered_s: dict[str, float] = {}
-    silence_s: dict[str, float] = {}
+    rows: dict[str, dict[str, float]] = {user: {} for user in receptions}
     cut_at = time.monotonic()
     pair.cut_power()
-    while (now := time.monotonic()) < cut_at + seconds and min(len(registered_s), len(silence_s)) < len(receptions):
-        for user, reception in receptions.items():
-            if user not in registered_s and _read_sources(pair, user) - old_sources[user]:
-                registered_s[user] = round(time.monotonic() - cut_at, 1)
-            if (resumed_at := reception.periods[-1][0]) > cut_at + 0.5 and now > resumed_at + 1:
-                silence_s[user] = round(count_silence_s([reception], (cut_at, resumed_at)), 1)
+    while (now := time.monotonic()) < cut_at + seconds and any(len(row) < len(_FIGURES) for row in rows.values()):
+        for user, row in rows.items():
+            if not any(map(_is_connected, old_sources[user])):
+                row.setdefault("reset_s", round(time.monotonic() - cut_at, 1))
+            if "registered_s" not in row and _read_sources(pair, user) - old_sources[user]:
+                row["registered_s"] = round(time.monotonic() - cut_at, 1)
+            if (resumed_at := receptions[user].periods[-1][0]) > cut_at + 0.5 and now > resumed_at + 1:
+                row.setdefault("silence_s", round(count_silence_s([receptions[user]], (cut_at, resumed_at)), 1))
         time.sleep(0.1)
-    return [{"registered_s": registered_s.get(user), "silence_s": silence_s.get(user)} for user in receptions]
+    return [{name: row.get(name) for name in _FIGURES} for row in rows.values()]
 
 
 def _measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
@@ -105,7 +115,7 @@ def _measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRep
             receptions[user] = parties.run_during(partial(_place_call, pair, user, dial, call))
         rows = parties.run_during(lambda: _cut_power(pair, receptions, args.seconds))
     report = {**dict(zip(names, rows, strict=True)), "load_average": round(os.getloadavg()[0], 1)}
-    return report, all(None not in row.values() for row in rows)
+    return report, all(row["reset_s"] is not None for row in rows)
 
 
 if __name__ == "__main__":
