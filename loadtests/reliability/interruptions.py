@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -118,7 +119,9 @@ def _measure_fault(fault: str, args: argparse.Namespace, directory: Path) -> Loa
         if load.done() and fault != "quota":
             raise ServerFailed(f"the load ended before the {fault}: raise --seconds")
         result, statistics = load.result(), server.statistics("sipherd:")
-        lost = {name: count for name, count in statistics.items() if count and (":shed_" in name or "_drops" in name)}
+        lost = {
+            name: count for name, count in statistics.items() if count and re.search(":shed_|_drops|lock_timeout", name)
+        }
         return {"fault": fault, "rate": rate, **{name: result[name] for name in _REPORTED_FIELDS}, **lost}
 
 

@@ -41,7 +41,7 @@ class BacklogMonitor:
 
     def on_pause(self, pause_s: float, now: float) -> None:
         """Allow time to catch up on the traffic of a period in which the worker did not run."""
-        self._recovering_until = max(self._recovering_until, now + _RECOVERY_PER_PAUSE * pause_s)
+        self._recovering_until = max(self._recovering_until, now + min(_RECOVERY_PER_PAUSE * pause_s, _MAX_RECOVERY_S))
 
     def observe(self, delay_s: float, now: float, now_ns: int) -> bool:
         """Prepare the shedder for one loop iteration.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.errors import ShmError, TableFull
+from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits import bounds
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
@@ -25,6 +25,8 @@ FILE_TYPE_TAG = b"profiles"
 FILE_LAYOUT_DESCRIPTION = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+LONG_LOCK_WAIT_NS = 300_000_000
+_SHORT_LOCK_WAIT_NS = 10_000_000
 _LOCK_STRIPE_COUNT = 256
 _LOCK_STRIPES_OFFSET = layout.HEADER_BYTES
 _KEY_HASH_ARRAY_OFFSET = _LOCK_STRIPES_OFFSET + _LOCK_STRIPE_COUNT * layout.CACHE_LINE_BYTES
@@ -389,10 +391,23 @@ class DialogProfileTable:
         If the previous holder crashed, its unfinished update is repaired first.
         """
         offset = _LOCK_STRIPES_OFFSET + (hash32 & (_LOCK_STRIPE_COUNT - 1)) * _CACHE_LINE_BYTES
-        if self.arena.lock(offset):
+        try:
+            has_holder_crashed = self.arena.lock(offset)
+        except LockTimeout:  # after a pause of the whole machine, the holder has not run yet
+            self.arena.lock_wait_ns = _SHORT_LOCK_WAIT_NS
+            has_holder_crashed = self.arena.lock(offset)
+        if has_holder_crashed:
             self._repair_stripe(offset)
             self.arena.mark_consistent(offset)
         return offset
+
+    def allow_long_lock_wait(self) -> None:
+        """Wait for a lock holder that has lost its CPU, until the next timeout.
+
+        All calls of a trunk share a lock, and a timeout fails a call. Workers call this once a second, so a frozen
+        holder delays them only that often.
+        """
+        self.arena.lock_wait_ns = LONG_LOCK_WAIT_NS
 
     def _repair_stripe(self, stripe_offset: int) -> int:
         op = self.arena.u32(stripe_offset + _PENDING_OP_CODE_OFFSET)

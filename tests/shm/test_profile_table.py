@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import chain
@@ -12,9 +14,10 @@ import pytest
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.shm.arena import hash64
 from proxy.shm.batch_scan import iter_batches
+from proxy.shm.layout import HEADER_BYTES
 from proxy.shm.profile_counts import DialogProfileCountChangeDetector
 from proxy.shm.profile_table import DIALOG_COUNT_OFFSET, PROFILE_ENTRY_BYTES, DialogProfileTable
-from tests.support.shm.processes import crash_points, killed_at, sum_in_parallel
+from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 KEY = b"caller\0alice25"  # hashes to the last stripe and the last of 256 groups
 NOW = 1000
@@ -360,3 +363,25 @@ def test_reported_changes_match_a_model_under_random_operations():
             assert {k: n for k, n in reported.items() if n} == {
                 k: len(inside) for k, inside in members.items() if inside
             }
+
+
+def test_call_is_counted_although_the_lock_holder_was_descheduled(monkeypatch):
+    def hold_lock() -> None:
+        table.arena.lock(last_stripe)
+        os.eventfd_write(is_held, 1)
+        os.eventfd_read(may_continue)
+        time.sleep(0.1)
+        table.arena.unlock(last_stripe)
+
+    monkeypatch.setattr("proxy.shm.profile_table.LONG_LOCK_WAIT_NS", 30_000_000_000)
+    table, is_held, may_continue = DialogProfileTable.create(None, 256, 256), os.eventfd(0), os.eventfd(0)
+    last_stripe = HEADER_BYTES + (256 - 1) * 64
+    holder = spawn(hold_lock)
+    os.eventfd_read(is_held)
+    with pytest.raises(LockTimeout):
+        table.add_dialog_within_limit(KEY, did(1), 1, 5, NOW)
+    table.allow_long_lock_wait()
+    os.eventfd_write(may_continue, 1)
+    assert table.add_dialog_within_limit(KEY, did(1), 1, 5, NOW)
+    assert wait(holder) == 0
+    os.close(is_held), os.close(may_continue)

@@ -334,7 +334,7 @@ class WorkerEventLoop:
         """
         if self.timers_resume_at <= self.last_iteration_at:  # a series of stalls must not stop the timers
             self.timers_resume_at = self.worker.now + _TIMER_DELAY_AFTER_STALL_S
-        self.backlog_monitor.on_pause(min(stalled_s, _DISCARD_QUEUE_AFTER_STALL_S), self.worker.now)
+        self.backlog_monitor.on_pause(stalled_s, self.worker.now)
         if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S:
             self._discard_stale_datagrams(stalled_s)
 

@@ -39,7 +39,7 @@ _HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
-_TYPICAL_RESTART_S: Final = 1.0  # requests have piled up for this long when a worker starts
+_TYPICAL_RESTART_S: Final = 1.0  # without systemd, the requests of that time come as retransmissions
 _MANY_TRANSACTIONS: Final = 5_000  # too many to count at every heartbeat
 _SLOW_CENSUS_S: Final = 1.0
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
@@ -140,10 +140,10 @@ class WorkerLifecycle:
     def _start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
         self._set_sockets_to_read(self.event_loop.sockets)
-        self.event_loop.backlog_monitor.on_pause(_TYPICAL_RESTART_S, time.monotonic())
+        waited_s = max((_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets), default=0.0)
+        self.event_loop.backlog_monitor.on_pause(max(waited_s, _TYPICAL_RESTART_S), time.monotonic())
         # a restart: the loop discards datagrams that have been queued too long
         if self.process_context.predecessor_last_heartbeat_at:
-            waited_s = max((_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets), default=0.0)
             self.event_loop.last_iteration_at = max(
                 self.process_context.predecessor_last_heartbeat_at, time.monotonic() - waited_s
             )

@@ -459,6 +459,8 @@ class UdpWorker:
         if tracker is not None:
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(partial(self.dialog_state_logger.enable_if_debug_level, tracker))
+        if (profiles := self.process_context.tables.dialog_profiles) is not None:
+            self.loop.once_per_second_tasks.append(profiles.allow_long_lock_wait)
 
     def watch_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Add, modify or remove a DNS socket in the epoll set."""
