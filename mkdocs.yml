@@ -92,6 +92,7 @@ nav:
       - Management access and audit log: management.md
       - Monitoring: monitoring.md
       - Troubleshooting: trouble.md
+      - Explain a call, test a change: explain.md
       - SIP tracing: tracing.md
       - Rate limits and flood protection: limits.md
   - High availability:

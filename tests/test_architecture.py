@@ -383,6 +383,8 @@ def test_no_process_imports_another():
             seen += len(of_it)
             if process == "storage" and importer.startswith(DATABASE_CLIENTS):
                 continue
+            if importer.startswith("workers.explain."):  # simulates a node inside the command line
+                continue
             if of_it and ".".join(home) != directory:
                 assert importer in STARTERS, f"{importer} must not import {sorted(of_it)}"
     assert seen > 100

@@ -69,6 +69,11 @@ class CdrReader:
         self._line_number_at_buffer_start = 1  # line number at which `_buffered_text` starts
         self._is_at_end_of_file = False
 
+    @property
+    def line_number(self) -> int:
+        """The line on which the last CDR ended."""
+        return self._line_number_at(self._read_position)
+
     def __iter__(self) -> Iterator[CdrFields]:
         skipped, skipped_line = "", 0
         while self._skip_separators():

@@ -238,6 +238,45 @@ def check_config_and_policy(config: Path) -> None:
 
 
 @register_subcommand(
+    "explain",
+    _declare_argument("number", nargs="?", default="", metavar="NUMBER", help="the called number, USER@DOMAIN or URI"),
+    _declare_argument("--from", dest="caller", default="", metavar="USER", help="the caller: USER, USER@DOMAIN or URI"),
+    _declare_argument("--gateway", default="", metavar="NAME", help="simulate a call that comes from this gateway"),
+    _declare_argument("--source", default="", metavar="IP[:PORT]", help="the address that the call comes from"),
+    _declare_argument("--header", dest="headers", action="append", default=[], metavar="LINE", help="a further header"),
+    _declare_argument("--time", dest="when", default="", metavar="TIME", help="the time, such as 2030-12-24T18:00"),
+    _declare_argument("--policy", type=Path, metavar="FILE", help="a policy other than the running one"),
+    _declare_argument(
+        "--replay", action="extend", nargs="+", default=[], metavar="FILE", help="CDR files; - is standard input"
+    ),
+    _declare_argument("--encoding", metavar="NAME", help="their encoding, if not UTF-8 or UTF-16"),
+    _declare_argument(
+        "--allow",
+        action="append",
+        choices=("tasks", "http", "sql", "sql-writes"),
+        default=[],
+        metavar="KIND",
+        help="really run the policy's tasks, http, sql or sql-writes",
+    ),
+    _declare_argument("--json", action="store_true", help="print JSON"),
+    CONFIG_ARGUMENT,
+)
+def explain_routing(**arguments: Any) -> int:
+    """Show how a call would be routed, or what a new policy would change. No SIP is sent.
+
+    --replay routes past calls through the running and the new policy. Exit status 1 if they
+    differ, or if a result is undetermined.
+    """
+    from workers.explain.command import ExplainOptions, run_explain
+
+    options = ExplainOptions(**arguments)
+    if error := options.find_usage_error():
+        print(f"sipherd: {error}.", file=sys.stderr)
+        return _EXIT_USAGE
+    return run_explain(options)
+
+
+@register_subcommand(
     "keygen",
     _declare_argument(
         "file", nargs="?", type=Path, default="cluster.key", help="secret key file (default: %(default)s)"

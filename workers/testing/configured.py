@@ -179,12 +179,16 @@ class _FakeMediaRelays:
         worker.features[MediaAnchor].music_on_hold_path = settings.music
 
     def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:
-        """Respond immediately to an ng protocol command, as rtpengine would."""
-        cookie, _, body = datagram.partition(b" ")
-        text = bencode_loads(body).get(b"sdp", b"")
-        host = relay_address.rpartition(":")[0].strip("[]")
-        connection_line = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
-        response: dict[str, BencodeValue] = {"result": "ok"}
-        if text:
-            response["sdp"] = _SDP_CONNECTION_PATTERN.sub(connection_line, text)
-        self._relay_client.on_datagram(cookie + b" " + bencode_dumps(response))
+        respond_as_media_relay(self._relay_client, relay_address, datagram)
+
+
+def respond_as_media_relay(client: MediaRelayClient, relay_address: str, datagram: bytes) -> None:
+    """Respond immediately to an ng protocol command, as rtpengine would."""
+    cookie, _, body = datagram.partition(b" ")
+    text = bencode_loads(body).get(b"sdp", b"")
+    host = relay_address.rpartition(":")[0].strip("[]")
+    connection_line = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
+    response: dict[str, BencodeValue] = {"result": "ok"}
+    if text:
+        response["sdp"] = _SDP_CONNECTION_PATTERN.sub(connection_line, text)
+    client.on_datagram(cookie + b" " + bencode_dumps(response))

@@ -210,7 +210,7 @@ def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Con
     )
 
 
-def _is_digest_challenge(response: Message) -> bool:
+def is_digest_challenge(response: Message) -> bool:
     """Return True for a digest challenge; a policy may also send 401 or 407 without one."""
     header = {401: b"WWW-Authenticate", 407: b"Proxy-Authenticate"}.get(response.status)
     return header is not None and bool(response.named(header))
@@ -460,7 +460,7 @@ class PolicyKit:
             lines.append(f"Contact: <sip:{user}@{source}>")
         data = self._build_request(method, uri, caller, to or uri, source, lines, body)
         sent = self.receive(data, source=source, listener=listener)
-        if password and sent and _is_digest_challenge(sent[-1].message):
+        if password and sent and is_digest_challenge(sent[-1].message):
             user = caller.partition(":")[2].partition("@")[0]
             lines.append(credentials(sent[-1].message, method, uri, user, password))
             data = self._build_request(method, uri, caller, to or uri, source, lines, body)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from typing import Any
 
@@ -23,6 +24,7 @@ from workers.control.statistics import NodeStatistics
 from workers.control.task_processes import find_task_processes
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, LEVEL_NUMBER_BY_NAME
+from workers.runtime.memory_state import STATE_FILE_PREFIX, write_memory_state
 from workers.system.version import VERSION
 
 
@@ -39,6 +41,17 @@ class CoreCommands(CommandGroup):
     def version(self) -> dict[str, str]:
         """Show the server's name and version."""
         return {"Server": f"sipherd ({VERSION})"}
+
+    @command
+    def explain_state(self, file: str, version: str) -> str:
+        """Pass the running policy, settings and call counts to `sipherd explain`. Only that program can use it."""
+        path = self._process_context.config.node.runtime_dir / file
+        if not re.fullmatch(rf"{STATE_FILE_PREFIX}\w{{1,32}}", file) or not path.is_file():
+            raise CommandError(404, "No such file")
+        if version != VERSION:
+            raise CommandError(409, f"The server runs version {VERSION}")
+        write_memory_state(self._process_context, path)
+        return "OK"
 
     @runs_in_control_process
     @command
