@@ -79,6 +79,7 @@ class StreamTransportProcess:
             process_context.log,
         )
         self.loop.flood_guard = _create_flood_guard(process_context)
+        self.resetter = ConnectionResetter(process_context, self.loop.connection_by_address)
         self.tls_file_metadata = stat_tls_files(process_context.config.tls)
         process_context.reload_prepare_callback = self.prepare_reload
 
@@ -130,6 +131,10 @@ class StreamTransportProcess:
             for connection in [each for each in loop.connections.values() if each.peer_ip_key_for_limits in banned]:
                 loop.close_if_without_call(connection)
 
+    def reset_lost_connections(self) -> None:
+        """Continue to reset the connections of a node from which this one has taken over."""
+        self.resetter.tick(self.loop.now, int(time.time()), self._is_first_in_states(STREAMS_PROCESS_STATE_ACCEPTING))
+
     def update_cert_days_left(self) -> int:
         """Update the gauge of days until the first certificate expires, and return that number."""
         certificates = self.loop.connection_handshaker.certificates
@@ -173,11 +178,10 @@ class StreamTransportProcess:
         self.update_cert_days_left()
         loop.set_accepting(True)
         certs_checked_at = bans_checked_at = loop.now
-        resetter = ConnectionResetter(process_context, loop.connection_by_address)
         while True:
             process_context.heartbeat()
             self.dispatcher_to_workers.refresh_draining_workers()
-            resetter.tick(loop.now, int(time.time()), self._is_first_in_states(STREAMS_PROCESS_STATE_ACCEPTING))
+            self.reset_lost_connections()
             if loop.now - bans_checked_at >= _BAN_CHECK_INTERVAL_S:
                 bans_checked_at = loop.now
                 self.enforce_bans()

@@ -199,6 +199,7 @@ def test_bans_are_checked_each_second_and_certificates_every_five(context, monke
     process.process_context, process.loop, process.flow_table = (context, loop, FlowTable.create(0, 7))
     process.dispatcher_to_workers = WorkerDispatcher(context)
     process.enforce_bans = lambda: done.append("bans")
+    process.reset_lost_connections = lambda: done.append("resets")
     process.rotate_ticket_key = lambda _: done.append("tickets")
     process.reload_certificates = process.update_cert_days_left = lambda: done.append("certificates")
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: done.append(process.flow_table.owner_process_state))
@@ -208,6 +209,7 @@ def test_bans_are_checked_each_second_and_certificates_every_five(context, monke
         STREAMS_PROCESS_STATE_ACCEPTING: 261,
         "accepts True": 1,
         "runs 0.1": 261,
+        "resets": 261,
         "bans": 130,
         "tickets": 26,
         "certificates": 27,

@@ -5,6 +5,7 @@ import socket
 from collections import Counter
 from contextlib import ExitStack
 from ipaddress import ip_address
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,21 +14,24 @@ from proxy.constants import TCP
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.view import DialogView
 from proxy.errors import SocketError
-from proxy.limits.counters import COUNTER_COUNT
+from proxy.limits.counters import COUNTER_COUNT, TAKEOVER_ACK_FALLBACKS, TAKEOVER_CONNECTIONS
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable
+from proxy.shm.flows import FlowTables
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.address import parse_address, sockaddr_with_transport
 from proxy.versions.hlc import HybridClock
+from workers.settings.streams import StreamSettings
 from workers.settings.value_types import Endpoint
 from workers.streams.takeover import segments
 from workers.streams.takeover.ack_probes import HandshakeRecords
 from workers.streams.takeover.lost_connections import InboundConnection, LostConnectionScan
 from workers.streams.takeover.raw_sockets import ResetHelper
-from workers.streams.takeover.resetter import send_syn
+from workers.streams.takeover.resetter import ConnectionResetter, send_syn
 from workers.streams.takeover.schedule import ProbeSchedule
 from workers.system.stream_listeners import StreamListener, open_listening_socket
+from workers.tables.script_tables import HANDSHAKES_TABLE_NAME
 
 TCP_REPAIR = 19  # a socket in this mode closes without a FIN or RST
 LISTENER = StreamListener(1, TCP, Endpoint("192.0.2.100", 5060), None)
@@ -149,6 +153,30 @@ def test_failed_nodes_connections_are_found_in_order_of_urgency():
     )
     scan = LostConnectionScan(location, [LISTENER], lambda flow: flow == 12, 2, 100)
     assert [lost.peer.port for batch in scan.run(dialogs) for lost in batch] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("method", ["syn", "ack", "off"])
+def test_only_the_active_nodes_first_process_resets_and_needs_no_helper(stack, tmp_path, method):
+    listener = listen(stack, "127.0.0.1", 5060)
+    phone, lost_end = connect(stack, listener)
+    lost_end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
+    lost_end.close()
+    received = b"127.0.0.1:%d;transport=tcp;flow=1" % phone.getsockname()[1]
+    context = Mock(process_table_row=0, stream_tables=Mock(listeners=[listener], flow_tables=FlowTables([])))
+    config, tables = context.config, context.tables
+    config.streams, config.cluster.sharing_tag_names = StreamSettings(takeover_reset=method), ["vip"]
+    config.node.runtime_dir, tables.dialogs = tmp_path, None
+    tables.location = Table(a=registered(1, received=received, socket=listener.address.hostport_with_uri_params))
+    tables.script_tables = {HANDSHAKES_TABLE_NAME: SharedKeyValueStore.create(str(tmp_path / "x"), 64)}
+    tables.process_table = ProcessTable.create(None, 1, TAKEOVER_ACK_FALLBACKS + 1)
+    resetter = ConnectionResetter(context, set())
+    for now, (is_active, is_first) in enumerate([(False, True), (True, False), *[(True, True)] * 9]):
+        tables.cluster_state.is_sharing_tag_active_here.return_value = is_active
+        resetter.tick(now, now, is_first)
+        is_reset = is_active and is_first and method != "off"
+        assert bool(select.select([phone], [], [], 5 * is_reset)[0]) == is_reset
+    counts = [tables.process_table.counter_total(each) for each in (TAKEOVER_CONNECTIONS, TAKEOVER_ACK_FALLBACKS)]
+    assert counts == {"syn": [1, 0], "ack": [1, 3], "off": [0, 0]}[method]
 
 
 @pytest.mark.parametrize("rate", [3, 50, 1_000])
