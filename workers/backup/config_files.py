@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 from proxy.errors import ConfigError
 from workers.backup.directory_scan import DirectoryScan
+from workers.settings.host_values import VARIABLE_REFERENCE
 from workers.settings.policy_code import compile_policy
 from workers.settings.secret_values import ENV_PREFIX, FILE_PREFIX
 from workers.settings.sections import Config
@@ -47,7 +48,7 @@ def find_config_files(config: Config, extra_files: Iterable[Path], scan: Directo
 def list_variables(config: Config) -> list[str]:
     """Return the names of the environment variables that the configuration reads."""
     texts = _iter_strings(parse_config_toml(config.path, read_config_text(config.path)))
-    return sorted({text.removeprefix(ENV_PREFIX) for text in texts if text.startswith(ENV_PREFIX)})
+    return sorted({found.removeprefix(ENV_PREFIX) for text in texts for found in VARIABLE_REFERENCE.findall(text)})
 
 
 def _name_of(path: Path, directory: Path) -> str:

@@ -187,6 +187,7 @@ class ClustererProcess:
         def commit() -> None:
             self.cluster_topology.peer_public_keys = dict(cluster.peer_keys)
             self.syncer_of_profile_and_rate_counts.set_sites(process_context.config)
+            self.next_status_report_at = 0  # `sipherd reload` prints the differences that remain
             if nodes is not None:
                 self.command_executor.discard_saved_remove_node_commands()
             self.cluster_topology.set_nodes(self.cluster_topology.nodes if nodes is None else nodes)

@@ -66,7 +66,8 @@ class FailoverReadiness:
         if (cluster := self._topology.clusters.get(config.cluster.id)) is None:
             return {}
         reachable = {node: link for node, link in cluster.link_by_peer.items() if link.next_hop_node_id}
-        if now >= self._next_report_at or self._list_local_virtual_ips() != self._own_report.virtual_ips:
+        has_moved = self._list_local_virtual_ips() != self._own_report.virtual_ips
+        if now >= self._next_report_at or has_moved or config is not self._fingerprinted_config:
             self._next_report_at, self._own_report = now + REPORT_INTERVAL_MS, self._build_report(now)
             for link in reachable.values():
                 cluster.outbox.send_frame(link, FrameKind.NODE_REPORT, 0, self._own_report.model_dump_json().encode())

@@ -12,7 +12,7 @@ from typing import Final
 from workers.settings.secret_values import resolve_secret
 from workers.system.kernel_addresses import read_local_addresses
 
-_VARIABLE: Final = re.compile(r"(?<![\w.-])env:[A-Za-z_]\w*")
+VARIABLE_REFERENCE: Final = re.compile(r"(?<![\w.-])env:[A-Za-z_]\w*")
 # The last label starts with a letter, so that a mistyped IP address is not taken for a name.
 _HOST_NAME: Final = re.compile(r"(?:\w[\w-]{0,62}\.)*[A-Za-z][\w-]{0,62}\.?", re.ASCII)
 # Documentation addresses, which only the default route covers. Nothing is sent to them.
@@ -32,7 +32,7 @@ def expand_variables(value: object) -> object:
             return f"[{ipaddress.IPv6Address(text)}]"
         return text
 
-    return _VARIABLE.sub(read, value) if isinstance(value, str) else value
+    return VARIABLE_REFERENCE.sub(read, value) if isinstance(value, str) else value
 
 
 def is_host_name(host: str) -> bool:
