@@ -55,8 +55,8 @@ def move_end_to_last_seen(witness: Party) -> None:
         encoded = record.encoded_record
         end_ms = read_time_without_clock_jumps_ms(encoded, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
         unseen_ms = end_ms - _read_answer_ms(encoded) - outage.seen_after_answer_ms(record)
-        for callee in record.callees:  # a forked call was still up when another callee hung up
-            is_hung_up = callee.flags & layout.LEG_FLAG_BYE_SEEN and callee.answered_at_ms
-            if is_hung_up and callee.tag != witness.callee_tag:
+        for callee in record.callees if witness.is_caller else ():  # the caller may have kept another leg for longer
+            has_known_end = callee.flags & layout.LEG_FLAG_BYE_SEEN or callee.is_gateway()
+            if has_known_end and callee.answered_at_ms and callee.tag != witness.callee_tag:
                 unseen_ms = min(unseen_ms, record.ended_ms - callee.ended_at_ms)
         record.ended_ms = witness.ended_at_ms = record.ended_ms - max(unseen_ms, 0)

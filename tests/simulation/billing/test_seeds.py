@@ -26,7 +26,7 @@ def choose_scenarios() -> Iterator[Scenario]:
 
 REGRESSION_SEEDS = (
     *(382, 523, 564, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
-    *(12435, 13585, 14524, 15127, 16862, 50688, 102131, 103318, 103775, 130422),
+    *(12435, 13585, 14524, 15127, 16862, 50688, 102131, 103318, 103775, 108020, 130422),
 )
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
