@@ -25,6 +25,8 @@ RECORD_KIND_GATEWAY_HEALTH: Final = b"found"
 # Per gateway: whether the operator enabled it, and the previous setting.
 RECORD_KIND_ADMIN_STATE: Final = b"wanted"
 RECORD_KIND_SITE_NAME_OF_NODE: Final = b"site"  # Per node: the name of its site.
+# Per node and gateway: its calls in each of the last 24 hours.
+RECORD_KIND_HOURLY_TOTALS: Final = b"hours"
 
 MAX_RECORD_WRITE_ATTEMPTS: Final = 64
 RECORDS_PER_SCAN_BATCH: Final = 500
@@ -60,9 +62,9 @@ class GatewayStateStore:
         `gateway_or_node` names the gateway or node that it describes. Return False if the record
         already had this value. If `TableFull` is raised, nothing has changed.
         """
-        return self._write_record(
-            gateway_state_key(state_type, gateway_or_node), payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES], now_ms
-        )
+        if state_type != RECORD_KIND_HOURLY_TOTALS:
+            payload = payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES]
+        return self._write_record(gateway_state_key(state_type, gateway_or_node), payload, now_ms)
 
     def remove_state(self, state_type: bytes, gateway_or_node: bytes, now_ms: int) -> bool:
         """Delete a piece of replicated gateway state by replacing it with a deletion marker

@@ -95,6 +95,11 @@ def is_challenge_meant_for_caller(forwarding_state: ForwardingState, branch: Bra
     return is_challenge and not forwarding_state.authenticated_caller and not branch.target.methods
 
 
+def explain_branch_failure(forwarding_state: ForwardingState, branch: Branch) -> tuple[bytes, bytes]:
+    """Return the cause of a branch's failure, and the Reason and Warning headers of its response."""
+    return diagnose_branch(branch, _rejected_by_cdr_value(forwarding_state, branch)), _failure_details(branch)
+
+
 def _failure_details(branch: Branch) -> bytes:
     """Return the Reason (RFC 3326) and Warning headers of a branch's response, as one line."""
     response = branch.response
@@ -132,7 +137,9 @@ def gateway_cdr_fields(forwarding_state: ForwardingState, target: Target) -> Cdr
     was sent to the gateway.
     """
     fields = {}
-    if forwarding_state.gateways_tried is not None:
+    if forwarding_state.gateways_tried is not None and len(forwarding_state.gateways_tried) == 1:
+        fields[b"gateways"] = forwarding_state.gateways_tried[0][1]
+    elif forwarding_state.gateways_tried is not None:
         names = [name for tried, name in forwarding_state.gateways_tried if tried is not target]
         names += [name for tried, name in forwarding_state.gateways_tried if tried is target]
         fields[b"gateways"] = b" ".join(names)

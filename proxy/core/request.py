@@ -19,6 +19,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import find_default_target
+from proxy.core.failed_attempts import stage_failed_attempts
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, InviteCrashRecovery, get_topology_hiding_hooks
@@ -742,6 +743,8 @@ class ServerRequest(PolicyRunner):
             history.add_rejection_event(self, cdr_fields, status)
         else:
             dialog.staged_optional_fields = cdr_fields
+            if fork is not None and not self.in_dialog:
+                stage_failed_attempts(dialog, self.forwarding, fork.branches, status)
 
     def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""

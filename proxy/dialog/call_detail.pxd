@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.account cimport read_caller_account
-from proxy.dialog.ended_call cimport read_failure_cause
+from proxy.dialog.ended_call cimport read_failure_cause, read_hangup_reason
 from proxy.dialog.fields cimport read_optional_field_value
 from proxy.dialog.header cimport read_time_without_clock_jumps_ms
 from proxy.dialog.nat cimport host_of
@@ -28,7 +28,7 @@ cdef bytes CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
 cdef bytes HEX_DIGITS
 cdef bytes EMPTY_BYTES
 cdef bytes _IS_PLAIN_JSON_BYTE
-cdef tuple _ENDING_PARTY_BY_REASON_ID, _END_REASON_TEXTS_AS_BYTES, REMOTE_REJECTION_SOURCES
+cdef tuple _ENDING_PARTY_BY_REASON_ID, END_REASON_NAMES, REMOTE_REJECTION_SOURCES
 cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
@@ -48,10 +48,12 @@ cdef int _add_outcome_fields_to_cdr(bytes encoded_dialog) except -1
 @cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, variable=bytes,
                index=Py_ssize_t)
 cdef int _add_profiles_and_variables_to_cdr(bytes encoded_dialog, tuple variables) except -1
-@cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
+@cython.locals(p="const unsigned char *", line=BytesBuilder, attest=bytes,
                verstat=bytes, flags="unsigned int")
 cdef int _add_optional_fields_to_cdr(bytes encoded_dialog, Py_ssize_t leg_offset) except -1
-cdef bytes _media_stats_field(bytes statistics)
+@cython.locals(prefix=bytes, reasons=bytes)
+cdef int _add_reason_headers_to_cdr(bytes encoded_dialog) except -1
+cdef int _add_stored_json_to_cdr(bytes prefix, bytes stored) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
 cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_leg_offset) except -1
 @cython.locals(
@@ -60,7 +62,7 @@ cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_l
 )
 cdef Py_ssize_t _find_answering_leg_offset(bytes encoded_dialog) except -1
 @cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
-               index=Py_ssize_t)
+               index=Py_ssize_t, size=Py_ssize_t)
 cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
 cdef int _add_seconds_to_cdr(bytes prefix, unsigned long long milliseconds) except -1

@@ -19,7 +19,7 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import read_failure_cause
+from proxy.dialog.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
 from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.layout import (
@@ -54,10 +54,11 @@ from proxy.dialog.nat import host_of
 from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.remote_phones import find_remote_phone
-from proxy.dialog.states import END_REASON_TEXTS, EndReason
+from proxy.dialog.states import EndReason
 from proxy.dialog.view import DialogView
 from proxy.shm.named_values import decode_pairs, find_value_by_name
 from proxy.sip.bytes_builder import BytesBuilder
+from proxy.sip.reason import find_q850_cause
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
@@ -69,7 +70,6 @@ _ENDING_PARTY_BY_REASON = {
     EndReason.CANCELLED: b"caller",
     EndReason.FAILED: b"callee",
 }
-_END_REASON_TEXTS_AS_BYTES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
 _ENDING_PARTY_BY_REASON_ID = tuple(_ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason)
 END_REASON_FAILED = int(EndReason.FAILED)
 STATUS_OK = 200
@@ -172,15 +172,15 @@ def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     """Append the CDR fields that say how the call ended and where it was routed."""
     p = encoded_dialog
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
-    rejected_by = read_optional_field_value(encoded_dialog, b"refuser")
+    rejected_by = EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"refuser")
     is_local = (
         reason == END_REASON_FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
     )
     _cdr_buffer.add(b',"code":')
     _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
-    _add_json_string_to_cdr(b',"reason":', _END_REASON_TEXTS_AS_BYTES[reason])
+    _add_json_string_to_cdr(b',"reason":', END_REASON_NAMES[reason])
     _add_json_string_to_cdr(b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
-    _add_json_string_to_cdr(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
+    _add_json_string_to_cdr(b',"refused_by":', rejected_by)
     _add_json_string_to_cdr(
         b',"phrase":', EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase")
     )
@@ -216,9 +216,9 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     cause = read_failure_cause(encoded_dialog)
     if cause:
         _add_json_string_to_cdr(b',"cause":', cause)
-    statistics = read_optional_field_value(encoded_dialog, b"heard")
-    if statistics:
-        line.add(_media_stats_field(statistics))
+    _add_reason_headers_to_cdr(encoded_dialog)
+    _add_stored_json_to_cdr(b',"failed_attempts":', read_optional_field_value(encoded_dialog, b"attempts"))
+    _add_stored_json_to_cdr(b',"media":', read_optional_field_value(encoded_dialog, b"heard"))
     _add_other_answered_legs_to_cdr(encoded_dialog, leg_offset)
     attest, verstat = (
         read_optional_field_value(encoded_dialog, b"attest"),
@@ -240,15 +240,26 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     return 0
 
 
-def _media_stats_field(statistics: bytes) -> bytes:
-    """Return the CDR's `media` field with the media statistics.
+def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:
+    """Append the Reason header of the BYE, CANCEL or failure response that ended the call, and its Q.850 cause."""
+    prefix, reasons = b',"hangup_reason":', read_hangup_reason(encoded_dialog)
+    if not reasons and not get_u64(encoded_dialog, ANSWERED_MS_OFFSET):
+        prefix, reasons = b',"details":', read_optional_field_value(encoded_dialog, b"details")
+    if not reasons:
+        return 0
+    _add_json_string_to_cdr(prefix, reasons)
+    cause = find_q850_cause(reasons)
+    return _cdr_buffer.add(b',"q850_cause":%d' % cause) if cause else 0
 
-    The result is empty if another node has sent invalid JSON for them.
-    """
+
+def _add_stored_json_to_cdr(prefix: bytes, stored: bytes) -> int:
+    """Append `prefix` and a JSON value, unless that is empty or another node has sent invalid JSON."""
+    if not stored:
+        return 0
     try:
-        return b',"media":' + orjson.dumps(orjson.loads(statistics))
+        return _cdr_buffer.add(prefix + orjson.dumps(orjson.loads(stored)))
     except (orjson.JSONDecodeError, orjson.JSONEncodeError):
-        return EMPTY_BYTES
+        return 0
 
 
 def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int) -> int:
@@ -294,9 +305,16 @@ def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
     line.add(prefix)
     if not text:
         return line.add(b'""')
-    for index in range(len(text)):
-        if not is_plain[p[index]]:
-            return line.add(orjson.dumps(decode_utf8_for_json(text)))
+    index, size = 0, len(text)
+    while (
+        index + 4 <= size
+        and is_plain[p[index]] & is_plain[p[index + 1]] & is_plain[p[index + 2]] & is_plain[p[index + 3]]
+    ):
+        index += 4
+    while index < size and is_plain[p[index]]:
+        index += 1
+    if index < size:
+        return line.add(orjson.dumps(decode_utf8_for_json(text)))
     line.add(b'"')
     line.add(text)
     return line.add(b'"')

@@ -69,6 +69,16 @@ class CallDetailRecord(TypedDict):
     """The dialog variables that `[dialog] cdr_variables` names."""
     cause: NotRequired[str]
     """[Why the call failed](trouble.md#causes). An answered call has one only after a fault, such as `no_ack`."""
+    hangup_reason: NotRequired[str]
+    """The Reason header of the BYE or CANCEL that ended the call."""
+    details: NotRequired[str]
+    """The Reason and Warning headers of the failure response that ended the call."""
+    q850_cause: NotRequired[int]
+    """The Q.850 cause in `hangup_reason` or `details`."""
+    failed_attempts: NotRequired[list[Any]]
+    """The branches that failed, in the order of sending: `gateway`, `destination` and `cause`, and after a response
+    its `code`, `phrase` and `details`. It may be absent if the caller got the status of the only branch. Beyond
+    1,200 bytes, it loses details, phrases and then its last entries."""
     media: NotRequired[dict[str, Any]]
     """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS; also relay changes."""
     forks: NotRequired[list[Any]]

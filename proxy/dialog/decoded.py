@@ -170,6 +170,9 @@ class DialogRecord:
     media_before_move: bytes = declare_optional_field(b"before_move")  # the session to return to if that fails
     media_node: bytes = declare_optional_field(b"media_node")  # the node that last moved the media
     media_summary: bytes = declare_optional_field(b"moved")  # the moves, as the history shows them
+    failed_attempts: bytes = declare_optional_field(b"attempts")  # JSON, as in the CDR
+    caller_reason: bytes = declare_optional_field(b"caller_reason")  # the Reason header of its BYE or CANCEL
+    callee_reason: bytes = declare_optional_field(b"callee_reason")  # the Reason header of its BYE
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     # optional fields of later versions

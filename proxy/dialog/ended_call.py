@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
+
 import cython
+import orjson
 
 from proxy.dialog.account import extract_user_at_host
 from proxy.dialog.clock_steps import (
@@ -29,11 +33,11 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
 )
 from proxy.dialog.record import read_dialog_string
-from proxy.dialog.states import EndReason
+from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.dialog.view import DialogView
 from proxy.limits import causes
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.history_codec import append_cause, encode_event
+from proxy.shm.history_codec import MAX_SUMMARY_JSON_BYTES, append_cause, encode_event, encode_summary
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
@@ -48,6 +52,13 @@ _CAUSE_BY_END_REASON = {
     int(EndReason.PING_TIMEOUT): causes.PARTY_LOST,
     int(EndReason.REINVITE_PING_TIMEOUT): causes.PARTY_LOST,
     int(EndReason.SETUP_TIMEOUT): causes.NO_ACK,
+}
+END_REASON_NAMES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
+_SUMMARY_BY_END_REASON = tuple(encode_summary((name, b"", b"", b"")) for name in END_REASON_NAMES)
+_REASON_FIELD_BY_END_REASON = {
+    int(EndReason.DOWNSTREAM_BYE): b"caller_reason",
+    int(EndReason.CANCELLED): b"caller_reason",
+    int(EndReason.UPSTREAM_BYE): b"callee_reason",
 }
 _AUDIO_OVERDUE_MS = 2_000
 _MEDIA_STATISTICS_WAIT_S = 15
@@ -74,13 +85,53 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
         read_optional_field_value(encoded_dialog, b"transferred_by"),
         read_optional_field_value(encoded_dialog, b"moved" if is_answered else FAILURE_DETAILS_FIELD),
     )
-    connected_ms = read_time_without_clock_jumps_ms(
-        encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-    ) - read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
-    duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
+    duration_ms = _read_duration_ms(encoded_dialog) if is_answered else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     event = encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)
-    return append_cause(event, read_failure_cause(encoded_dialog))
+    return append_cause(event, read_failure_cause(encoded_dialog)) + _encode_summary(encoded_dialog, is_answered)
+
+
+def _encode_summary(encoded_dialog: bytes, is_answered: bool) -> bytes:
+    reason, header = get_u16(encoded_dialog, END_REASON_OFFSET), read_hangup_reason(encoded_dialog)
+    attempts = read_optional_field_value(encoded_dialog, b"attempts")
+    media = _read_media_summary(encoded_dialog) if is_answered else EMPTY_BYTES
+    if header or attempts or media:
+        return encode_summary((END_REASON_NAMES[reason], header, attempts, media))
+    return _SUMMARY_BY_END_REASON[reason]
+
+
+def _read_duration_ms(encoded_dialog: bytes) -> int:
+    end = read_time_without_clock_jumps_ms(encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    answer = read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+    return max(end - answer, 0)
+
+
+def _read_media_summary(encoded_dialog: bytes) -> bytes:
+    """Return the CDR's `media`, without its moves and recordings if it is too long for the history."""
+    media = read_optional_field_value(encoded_dialog, b"heard")
+    if not media or len(media) <= MAX_SUMMARY_JSON_BYTES:
+        return media
+    try:
+        kept = {name: value for name, value in orjson.loads(media).items() if name not in ("moves", "recording")}
+        return orjson.dumps(kept)[:MAX_SUMMARY_JSON_BYTES]
+    except (AttributeError, TypeError, ValueError):  # a cluster peer may have sent invalid data
+        return EMPTY_BYTES
+
+
+def read_hangup_reason(encoded_dialog: bytes) -> bytes:
+    """Return the Reason header of the BYE or CANCEL that ended a call; empty if there was none."""
+    field = _REASON_FIELD_BY_END_REASON.get(get_u16(encoded_dialog, END_REASON_OFFSET))
+    return EMPTY_BYTES if field is None else read_optional_field_value(encoded_dialog, field)
+
+
+def add_gateway_durations(calls: Sequence[DialogView], durations_ms: defaultdict[bytes, list[int]]) -> None:
+    """List the duration of each ended call that a gateway has answered, under the CDR's `gateways`."""
+    for call in calls:
+        record = call.encoded_record
+        gateways = read_optional_field_value(record, b"gateways")
+        # Without a number, a phone has answered after the gateways failed.
+        if gateways and get_u64(record, ANSWERED_MS_OFFSET) and read_optional_field_value(record, b"number"):
+            durations_ms[gateways].append(_read_duration_ms(record))
 
 
 def awaits_media_statistics(call: DialogView, now: int) -> bool:
@@ -107,9 +158,12 @@ def read_failure_cause(encoded_dialog: bytes) -> bytes:
     # the audio of a bridged call may have been counted for the other call
     if cause or flags & FLAG_HAS_BRIDGE_STATE or get_u64(p, ENDED_MS_OFFSET) < answered_ms + _AUDIO_OVERDUE_MS:
         return cause
-    silent_parties = read_optional_field_value(encoded_dialog, b"heard").count(b'"packets":0')
-    if not silent_parties:
+    media = read_optional_field_value(encoded_dialog, b"heard")
+    if not media or b'"on_hold":' in media:
         return EMPTY_BYTES
+    silent_parties = media.count(b'"packets":0')
+    if not silent_parties:
+        return causes.ONE_WAY_AUDIO if b'"stopped":' in media else EMPTY_BYTES
     return causes.ONE_WAY_AUDIO if silent_parties == 1 else causes.NO_AUDIO
 
 

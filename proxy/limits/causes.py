@@ -247,7 +247,7 @@ NO_AUDIO: Final = _declare(
 ONE_WAY_AUDIO: Final = _declare(
     b"one_way_audio",
     "audio came from only one party",
-    "The CDR's `media` shows which party sent nothing. Check its firewall and SIP ALG, and the address that "
+    "The CDR's `media` shows whose audio is missing. Check its firewall and SIP ALG, and the address that "
     "rtpengine advertises to it.",
 )
 PARTY_LOST: Final = _declare(

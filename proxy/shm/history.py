@@ -19,10 +19,12 @@ from proxy.shm.history_codec import (
     EVENT_KIND_CALL,
     GATEWAY_CALLS_CATEGORY,
     PREVIOUS_EVENT_IN_CATEGORY_OFFSET,
+    SUMMARY_MARKER,
     add_answered_call_to_history,
     append_and_index_history_event,
     append_cause,
     encode_event,
+    encode_summary,
     find_similar_recent_events,
     is_answered_call,
 )
@@ -106,11 +108,17 @@ class HistoryEvent(NamedTuple):
     transferred_by: bytes = b""  # the transferor, if a transfer created the call
     details: bytes = b""  # the Reason and Warning headers of a failure response, or the moves of a call's media
     cause: bytes = b""  # see proxy/limits/causes.py
+    # The summary of a tracked call: the CDR fields of the same names, of which the last two are JSON.
+    reason: bytes = b""
+    hangup_reason: bytes = b""
+    failed_attempts: bytes = b""
+    media: bytes = b""
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
         numbers = self.code, self.duration_ms, self.occurrences, self.repeat_span_s, self.node
-        return append_cause(encode_event(self.kind, self.at_ms, self[2:10] + self[15:18], *numbers), self.cause)
+        event = encode_event(self.kind, self.at_ms, self[2:10] + self[15:18], *numbers)
+        return append_cause(event, self.cause) + encode_summary(self[19:])
 
     @classmethod
     def decode(cls, body: bytes) -> HistoryEvent:
@@ -120,8 +128,10 @@ class HistoryEvent(NamedTuple):
         kind, account, code, node, transferor, details, at_ms, *numbers = _EVENT_STRUCT.unpack_from(body)
         sizes = [*numbers[3:], account, transferor, details]
         *texts, account, transferor, details = split_text_fields(body, _EVENT_STRUCT.size, sizes)
-        cause = body[_EVENT_STRUCT.size + sum(sizes) :].partition(CAUSE_MARKER)[2].partition(b"\0")[0]
-        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details, cause])
+        rest = body[_EVENT_STRUCT.size + sum(sizes) :]
+        cause = rest.partition(CAUSE_MARKER)[2].partition(b"\0")[0]
+        summary = (rest.partition(SUMMARY_MARKER)[2].partition(b"\0")[0] + b"\n\n\n").split(b"\n")[:4]
+        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details, cause, *summary])
 
     @property
     def duration_s(self) -> int:
@@ -193,6 +203,8 @@ class HistoryEvent(NamedTuple):
             and self.code == earlier.code != 200
             and (self.rejected_by, self.phrase) == (earlier.rejected_by, earlier.phrase)
             and (self.details, self.cause) == (earlier.details, earlier.cause)
+            and (self.gateways, self.failed_attempts) == (earlier.gateways, earlier.failed_attempts)
+            and self.hangup_reason == earlier.hangup_reason
             and 0 <= self.at_ms - earlier.at_ms < _REPEAT_MERGE_WINDOW_MS
         )
 
@@ -258,8 +270,8 @@ class CallAndRegistrationHistory(EventRingFile):
         arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, occurrences)
         return False
 
-    def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
-        """Yield the events of a category, newest first."""
+    def newest_events_in_category(self, category: EventCategory, text: bytes = b"") -> Iterator[HistoryEvent]:
+        """Yield the events of a category that contain `text` in any field, newest first."""
         arena = self.ring_buffer.arena
         position = arena.u64(CATEGORY_LIST_HEADS_OFFSET + 8 * category)
         while self.ring_buffer.has_event(position):
@@ -267,11 +279,18 @@ class CallAndRegistrationHistory(EventRingFile):
             body = self.ring_buffer.read_event_body(position)
             if not body:
                 return
-            if (event := HistoryEvent.decode(body)).occurrences:
+            if text in body and (event := HistoryEvent.decode(body)).occurrences:
                 yield event
             if not distance:
                 return
             position -= 8 * distance
+
+    def calls_to_gateway(self, name: bytes, max_events: int) -> Iterator[HistoryEvent]:
+        """Yield the newest calls for which a gateway was tried: up to `max_events` failures, and as many others."""
+        for category in (EventCategory.GATEWAY_CALLS, EventCategory.FAILURES):
+            events = self.newest_events_in_category(category, name)
+            calls = (each for each in events if each.kind == EventKind.CALL and name in each.gateways.split())
+            yield from islice(calls, max_events)
 
     def find_event_to_merge_with(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
         """Find a recent stored event with which `event` can be merged.

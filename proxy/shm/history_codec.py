@@ -8,6 +8,7 @@ fields. The table gives each field's byte offset, type and meaning.
     28  u8  lengths of: user, callee, source, Call-ID, rejecter, phrase, gateways, number
     36  those eight texts, and then account, transferor and details (added after sipherd 0.1.0)
         optionally `CAUSE_MARKER`, a cause and a NUL; the marker is longer than the ring's padding
+        optionally `SUMMARY_MARKER`, the four lines of a call's summary (see `HistoryEvent`) and a NUL
 
 Some events are also linked into a list per category. The second u32 of the ring's event header is
 the distance to the previous event of the category, in units of 8 bytes (0: none). The file header
@@ -35,6 +36,8 @@ EVENT_KIND_CALL = 1
 EVENT_KIND_REGISTERED = 2
 NODE_ID_OFFSET = 4
 CAUSE_MARKER = b"\0\0cause="
+SUMMARY_MARKER = b"\0\0summary="
+MAX_SUMMARY_JSON_BYTES = 1_200  # of the failed attempts, and of the media statistics
 
 # Cython compiles these to C constants.
 _MAX_TEXT_BYTES = MAX_TEXT_BYTES
@@ -105,6 +108,12 @@ def append_cause(encoded_event: bytes, cause: bytes) -> bytes:
     return encoded_event + CAUSE_MARKER + cause + b"\0" if cause else encoded_event
 
 
+def encode_summary(lines: tuple[bytes, ...]) -> bytes:
+    """Return the summary of a call as it follows an event and its cause; empty if all lines are."""
+    summary = b"\n".join(lines)
+    return b"" if len(summary) < len(lines) else SUMMARY_MARKER + summary + b"\0"
+
+
 def concatenate_events(encoded_events: list[bytes]) -> bytes:
     """Concatenate encoded history events into one message, each preceded by its u16 length."""
     size = 0
@@ -151,7 +160,8 @@ def is_answered_call(encoded_event: bytes) -> bool:
     p = encoded_event
     if len(encoded_event) < _TEXT_FIELDS_OFFSET:
         return False
-    if not 0 <= len(encoded_event) - _text_offset(p, _TEXT_FIELD_COUNT) <= _MAX_PADDING_BYTES:
+    end = _text_offset(p, _TEXT_FIELD_COUNT)
+    if not (0 <= len(encoded_event) - end <= _MAX_PADDING_BYTES or encoded_event.startswith(SUMMARY_MARKER, end)):
         return False
     return p[0] == EVENT_KIND_CALL and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 

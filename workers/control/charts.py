@@ -68,6 +68,16 @@ def render_day_charts(samples: Sequence[MetricSample], now: int) -> str:
     )
 
 
+def render_hourly_bars(title: str, value: str, note: str, points: Points, maximum: float, now: int) -> str:
+    """Render a graph with one bar for each hour in `points`. The current hour is at the right."""
+    width, bars = _WIDTH * HOUR_S // DAY_S, []
+    for hour, level in points:
+        x = _WIDTH - width * (1 + (now - hour) // HOUR_S)
+        height = 1 + level * (_HEIGHT - 3) / (maximum or 1)  # so that zero differs from no calls
+        bars.append(f"M{x + 1} {_HEIGHT}v-{height:.1f}h{width - 2}V{_HEIGHT}z")
+    return _render_figure(title, value, note, "".join(bars), DAY)
+
+
 def svg_path(points: Points, maximum: float, period: Period, now: int) -> str:
     """Return the path data of a line with `maximum` at the top, interrupted where samples are missing."""
     steps, previous_at = [], None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from proxy.dialog.call_detail import decode_utf8_for_json
 from proxy.dialog.default_cause import default_cause
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.rejection_sources import (
@@ -36,7 +37,7 @@ from proxy.dialog.rejection_sources import (
 from proxy.limits.causes import CAUSES, TRUNK_CREDENTIALS, UNKNOWN_NUMBER
 from proxy.shm.event_ring import normalize_search_term
 from proxy.shm.history import EventKind, HistoryEvent
-from workers.control.commands.command import bytes_to_json_safe_str
+from workers.control.call_text import describe_call_summary
 
 _REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
@@ -85,7 +86,7 @@ class HistoryEventFormatter:
 
     def format_text(self, text: bytes) -> str:
         """Decode text from a SIP message, such as a reason phrase or User-Agent, for use in a sentence."""
-        return bytes_to_json_safe_str(text)
+        return decode_utf8_for_json(text)
 
     def format_search_term(self, name: bytes) -> str:
         """Format a name that an operator can search for: an AoR, a gateway name or a Call-ID."""
@@ -130,6 +131,7 @@ def format_event_sentence(
         sentence = f"event {event.kind}"
     if event.occurrences > 1:
         sentence += f", {event.occurrences} times since {format_clock_time(event.at_ms // 1_000)}"
+    sentence += "".join(f"; {formatter.format_text(clause.encode())}" for clause in describe_call_summary(event))
     if event.kind != EventKind.CALL and normalize_search_term(search_term) != normalize_search_term(event.user):
         return f"{formatter.format_search_term(event.user)}: {sentence}"
     return sentence
@@ -155,7 +157,9 @@ def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEv
         action += f", transferred by {formatter.format_search_term(event.transferred_by)}"
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
-    duration = format_duration(event.duration_s) + _describe_gateway(event, formatter)
+    duration = format_duration(event.duration_s)
+    if event.number or not event.failed_attempts:  # otherwise a phone has answered after the gateways failed
+        duration += _describe_gateway(event, formatter)
     if event.details:
         duration += f" ({formatter.format_text(event.details)})"
     if event.cause:

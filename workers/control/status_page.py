@@ -22,6 +22,7 @@ from proxy.limits.causes import remedy_for
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.control import markup
+from workers.control.call_text import list_failed_attempts
 from workers.control.charts import render_day_charts, render_hour_charts
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, bytes_to_json_safe_str
@@ -34,7 +35,9 @@ from workers.control.commands.history import (
     describe_history_event,
 )
 from workers.control.event_text import format_clock_time, format_duration
+from workers.control.gateway_report import format_measure, render_gateway_comparison, render_gateway_hours
 from workers.control.health import HealthCheckResult
+from workers.control.ladder import render_ladder_diagram
 from workers.control.markup import (
     HTML_FORMATTER,
     HtmlTableRow,
@@ -93,7 +96,8 @@ class StatusPage:
         """Render the status page as HTML.
 
         The URL's query parameters `fields` select the content: `end` or `gateway` a confirmation
-        prompt, `q` search results, `phones` the phone list, and `header` nothing more. The default is the overview.
+        prompt, `q` search results, `phones` the phone list, `quality` the comparison of gateways, and `header`
+        nothing more. The default is the overview.
         """
         query = fields.get("q", "").strip()
         gateways = self._run_command("gateway_list").get("Gateways", [])
@@ -101,6 +105,8 @@ class StatusPage:
             body = _render_confirmation_prompt(fields)
         elif query:
             body = self._render_search_results(query, gateways)
+        elif "quality" in fields:
+            body = render_gateway_comparison(self._run_command("gateway_quality", "", 24, True), self._now_unix_s)
         elif "phones" in fields:
             body = self._render_phones(fields["phones"].strip())
         else:
@@ -134,7 +140,7 @@ class StatusPage:
     def _render_navigation(self, policy: str) -> str:
         started_at = self._process_context.tables.process_table.read_row(0).started_at
         return (
-            "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
+            "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> <a href='/?quality='>Gateways</a> "
             f"<span>node {self._process_context.config.node.id}</span> "
             f"<span>sipherd {escape_html(VERSION)}</span> "
             f"<span>up {format_duration(self._now_unix_s - started_at)}</span> "
@@ -190,11 +196,13 @@ class StatusPage:
         failures = list(
             islice(self._event_history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED)
         )
+        calls = islice(self._event_history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)
+        failures += [call for call in calls if call.failed_attempts]  # the caller has not noticed these
         failures = [item for item in failures if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000]
         events_by_cause: dict[object, list[HistoryEvent]] = {}
         for event in sorted(failures, key=lambda item: item.last_occurrence_ms, reverse=True):
-            user = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
-            cause = (event.kind, event.code, event.rejected_by, event.phrase, event.cause, user)
+            user = b"" if event.kind == EventKind.CALL and (event.rejected_by or event.failed_attempts) else event.user
+            cause = (event.kind, event.code, event.rejected_by, event.phrase, event.cause, user, event.gateways)
             events_by_cause.setdefault(cause, []).append(event)
         for first, *history_events in islice(events_by_cause.values(), MAX_FAILURES_SHOWN):
             count = sum(event.occurrences for event in history_events)
@@ -217,11 +225,12 @@ class StatusPage:
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []
+        report = self._run_command("gateway_quality") if gateways else {}
+        quality = {row["name"]: row for row in report.get("Gateways", ())}
         for gateway in sorted(gateways, key=lambda gateway: self._gateway_state(gateway) == "up")[:MAX_GATEWAYS_SHOWN]:
             name, state = gateway["name"], self._gateway_state(gateway)
             calls = f"{gateway['calls']} of {gateway['most_calls'] or 'unlimited'}"
-            ratio = f"{100 * gateway['answered'] // gateway['tried']} %" if gateway["tried"] else ""
-            delay = "" if gateway.get("post_dial_delay_ms") is None else f"{gateway['post_dial_delay_ms']:,} ms"
+            ratio, delay = (format_measure(quality.get(name, {}), field) for field in ("asr_percent", "pdd_ms"))
             button = ""
             if self._shows_action_buttons:
                 label, new_status = ("Disable", "0") if gateway["enabled"] else ("Enable", "1")
@@ -233,7 +242,7 @@ class StatusPage:
             )
         hidden_count = len(gateways) - len(rows)
         footer = f"<p class=dim>{hidden_count} more.</p>" if hidden_count > 0 else ""
-        return render_table("Gateways", ("Name", "State", "Calls", "Answered", "PDD", ""), rows, "gateways") + footer
+        return render_table("Gateways", ("Name", "State", "Calls", "ASR, 24 h", "PDD", ""), rows, "gateways") + footer
 
     def _gateway_state(self, gateway: dict[str, Any]) -> str:
         if not gateway["enabled"]:
@@ -320,11 +329,10 @@ class StatusPage:
         subject = bytes_to_json_safe_str(names[0]) if names else query
         dialogs = self._run_command("dlg_find", subject).get("Dialogs", [])
         calls = [self._call_row(item, query) for item in dialogs]
-        events = self._event_history.search(subject.encode(), MAX_EVENTS_SHOWN)
+        events = self._history_commands.find_events(self._event_history, subject.encode(), MAX_EVENTS_SHOWN)
         gateway = [item for item in gateways if item["name"] == subject]
-        if gateway:
-            events = self._gateway_events(subject.encode(), events)
-        ladder = markup.render_ladder_diagram(self._traced_messages(subject.encode()))
+        quality = self._run_command("gateway_quality", subject) if gateway else {}
+        ladder = render_ladder_diagram(self._traced_messages(subject.encode()))
         phone = self._run_command("ul_show_contact", "location", subject)
         contacts = [self._render_contact(item) for item in phone.get("Contacts", [])]
         is_phone = not (gateway or ladder or any(bytes_to_json_safe_str(item.call_id) == subject for item in events))
@@ -334,6 +342,7 @@ class StatusPage:
         return "".join(
             [
                 self._render_gateways(gateway) or f"<h2>{escape_html(phone.get('AOR', subject))}</h2>",
+                render_gateway_hours(quality, self._now_unix_s),
                 "".join(contacts) or notice,
                 render_table("Active calls", ("Since", "Call", ""), calls),
                 "" if ladder else self._render_traced_calls(subject.encode()),
@@ -370,23 +379,6 @@ class StatusPage:
                 parties = " → ".join(render_search_link(bytes_to_json_safe_str(item)) for item in (caller, callee))
                 rows.append((render_search_link(bytes_to_json_safe_str(traced.call_id), clock_time), parties))
         return render_table("Traced calls", ("Time", "Call"), rows)
-
-    def _gateway_events(self, name: bytes, state_events: list[HistoryEvent]) -> list[HistoryEvent]:
-        """Return the latest history events of the gateway `name`, newest first.
-
-        Its calls are read from the history and merged with `state_events`, which record when it
-        went up or down.
-        """
-        categories = (EventCategory.GATEWAY_CALLS, EventCategory.FAILURES)
-        calls = [
-            item
-            for category in categories
-            for item in islice(self._event_history.newest_events_in_category(category), MAX_EVENTS_SCANNED)
-            if item.kind == EventKind.CALL and name in item.gateways.split()
-        ]
-        # remove duplicates but keep the order of simultaneous events
-        events = dict.fromkeys((*state_events, *calls))
-        return sorted(events, key=lambda item: -item.last_occurrence_ms)[:MAX_EVENTS_SHOWN]
 
     def _render_contact(self, contact: dict[str, Any]) -> str:
         address = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
@@ -427,7 +419,7 @@ def _find_gateways_rejecting_calls(history: CallAndRegistrationHistory, now_ms: 
     for event in recent_calls:
         last_success_ms.setdefault(event.gateways.split()[-1], event.at_ms)
     rejections: Counter[bytes] = Counter()
-    failures: dict[bytes, HistoryEvent] = {}
+    failures: dict[bytes, str] = {}
     for event in (
         *recent_calls,
         *islice(history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
@@ -435,10 +427,9 @@ def _find_gateways_rejecting_calls(history: CallAndRegistrationHistory, now_ms: 
         for name in _gateways_that_rejected(event):
             if event.last_occurrence_ms > max(since_ms, last_success_ms.get(name, 0)):
                 rejections[name] += event.occurrences
-                if event.category == EventCategory.FAILURES:
-                    failures.setdefault(name, event)
+                failures[name] = failures.get(name) or _format_rejection_suffix(event, name)
     return {
-        name.decode(): f"rejected the last {count} calls" + _format_sip_status_suffix(failures.get(name))
+        name.decode(): f"rejected the last {count} calls" + failures[name]
         for name, count in rejections.items()
         if count >= _GATEWAY_REJECTIONS_BEFORE_ALERT
     }
@@ -453,12 +444,11 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     return event.gateways.split() if event.rejected_by.startswith(REJECTED_BY_GATEWAY) else []
 
 
-def _format_sip_status_suffix(event: HistoryEvent | None) -> str:
-    """Return an event's SIP status as text to append to a sentence, such as ": 486 Busy Here".
-
-    Return "" if the event is None.
-    """
-    if event is None:
+def _format_rejection_suffix(event: HistoryEvent, gateway: bytes) -> str:
+    """Return a gateway's response to a call as the end of a sentence, such as ": 403 Forbidden"; "" if unknown."""
+    if result := dict(list_failed_attempts(event)).get(bytes_to_json_safe_str(gateway)):
+        return f": {result}"
+    if event.category != EventCategory.FAILURES:
         return ""
     phrase = event.phrase.decode("utf-8", "backslashreplace")
     return f": {event.code} {phrase}".rstrip()

@@ -16,7 +16,7 @@ import orjson
 
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import awaits_media_statistics
+from proxy.dialog.ended_call import add_gateway_durations, awaits_media_statistics
 from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
@@ -102,8 +102,12 @@ class DialogExpirySweep(DialogSweep):
         ended, self._ended_dialogs, self._queued_ended_dialog_bytes = self._ended_dialogs, [], 0
         now = self._dialog_store.wall
         is_waiting = now < self._cdr_retry_at <= now + _CDR_WRITE_RETRY_DELAY_S
-        if ended and not is_waiting and not self._finalize_dialogs(ended):
+        if not ended or is_waiting:
+            return
+        if not self._finalize_dialogs(ended):
             self._cdr_retry_at = now + _CDR_WRITE_RETRY_DELAY_S
+        elif self._event_history_writer is not None:
+            add_gateway_durations(ended, self._event_history_writer.gateway_durations_ms)
 
     def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
         """Write the CDRs of ended dialogs, then remove those dialogs from the table.

@@ -105,6 +105,10 @@ class GatewayHealthMonitor:
         if self._this_node_sends_pings:
             self._send_due_pings(now)
 
+    def list_gateway_names(self) -> list[bytes]:
+        """Return the names of the configured gateways."""
+        return [entry.name.encode() for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets)]
+
     def _can_open_connections(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._process_context.stream_tables

@@ -4,7 +4,7 @@ records both the events it detects and those that other processes queue.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from typing import Final
 
 import cython
@@ -54,7 +54,7 @@ _FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
 _TYPICAL_EVENT_BYTES: Final = 160
 _SIP_STATUS_OK: Final = 200
 MAX_CALLS_IN_DUPLICATE_FILTER: Final = 20_000  # ended calls remembered as already recorded
-_CALL_EVENTS_PER_REPLICATION_BATCH: Final = 40  # the longest events then stay below 64 KiB
+_CALL_EVENTS_PER_REPLICATION_BATCH: Final = 16  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
 HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 
@@ -75,6 +75,8 @@ class EventHistoryWriter:
         self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(process_context)
         self.daily_metrics_sampler = DailyMetricsSampler(process_context)
+        # the durations of ended calls by the CDR's `gateways`, until `GatewayQualitySampler` takes them
+        self.gateway_durations_ms: defaultdict[bytes, list[int]] = defaultdict(list)
         self._traffic_sampler = TrafficSampler(process_context)
         self._history: CallAndRegistrationHistory | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
@@ -204,7 +206,7 @@ class EventHistoryWriter:
             event = event._replace(node=self._process_context.config.node.id)
             self._replicate_event(event.encode())
         if self._history.add(event) and is_rejection:
-            self._bytes_left_for_rejection_events -= _TYPICAL_EVENT_BYTES
+            self._bytes_left_for_rejection_events -= _TYPICAL_EVENT_BYTES + len(event.failed_attempts)
 
     def _replicate_event(self, body: bytes) -> None:
         mailbox = self._process_context.clusterer_mailbox

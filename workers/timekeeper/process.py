@@ -36,6 +36,7 @@ from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialogs import DialogMaintenance
+from workers.timekeeper.gateway_quality import GatewayQualitySampler
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
 from workers.timekeeper.load import SOCKET_QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
@@ -64,6 +65,7 @@ def run(process_context: ChildProcessContext) -> int:
     sweeper = TableSweeper(process_context, history)
     dialogs = DialogMaintenance(process_context, history)
     gateways = GatewayHealthMonitor(process_context, history)
+    gateway_quality = GatewayQualitySampler(process_context, history.gateway_durations_ms, gateways.list_gateway_names)
     cdr_probe = CdrFileHealthCheck(process_context)
     load_sampler = SystemLoadSampler(process_context)
     cpu_sampler = ProcessCpuSampler(process_context)
@@ -82,6 +84,7 @@ def run(process_context: ChildProcessContext) -> int:
             history.tick(now, wall_ms)
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
+            gateway_quality.tick(wall_ms)
             cdr_probe.tick(now)
         has_gateways = process_context.config.gateways or process_context.tables.gateways.db_gateway_list_version
         is_table_growing = sweeper.compact_growing_tables(now)
@@ -96,7 +99,9 @@ def run(process_context: ChildProcessContext) -> int:
             wait_ms = max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
         return min(wait_ms, MEDIA_WATCH_INTERVAL_MS) if watches_media else wait_ms
 
-    return run_periodic_loop(process_context, tick)
+    exit_code = run_periodic_loop(process_context, tick)
+    gateway_quality.sample(int(time.time() * 1_000))
+    return exit_code
 
 
 class TableSweeper:

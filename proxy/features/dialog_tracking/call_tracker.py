@@ -55,7 +55,9 @@ from proxy.features.dialog_tracking.unreplicated import (
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
+from proxy.sip.header_ids import REASON
 from proxy.sip.message import Message
+from proxy.sip.reason import join_reasons
 
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
@@ -145,6 +147,10 @@ class CallTracker(DialogObserver):
                 confirm_end(dialog.sender())
         if method != "BYE" and dialog.has_leg():
             check_sender(forwarding_state, dialog.sender())
+        elif forwarding_state.message.has(REASON) and dialog.has_leg() and dialog.is_live:
+            # Each party has its own field, because BYEs may cross.
+            field = b"caller_reason" if dialog.from_caller else b"callee_reason"
+            dialog.set_optional_field(field, join_reasons(forwarding_state.message.headers(REASON)))
         if forwarding_state.topology_hiding_state is not None and forwarding_state.topology_hiding_state.is_b2bua:
             reject_conflicting_in_dialog_request(forwarding_state, dialog)
         if dialog.has_bridge_state() and dialog.has_leg():

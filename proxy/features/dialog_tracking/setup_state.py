@@ -25,6 +25,7 @@ import cython
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
+from proxy.core.failed_attempts import stage_failed_attempts
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
@@ -36,6 +37,7 @@ from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import parse
+from proxy.sip.reason import join_reason_lines
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
@@ -113,6 +115,15 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
         if branch.target.remote_binding is not None:
             _store_remote_phones(dialog, fork)
             break
+    for branch in fork.branches:
+        # A trunk's challenge is a failure only once another target is tried.
+        if branch.failure_status and (
+            branch.failure_status not in (401, 407) or branch.target is not fork.branches[-1].target
+        ):
+            stage_failed_attempts(dialog, fork.forwarding, fork.branches)
+            break
+    if fork.cancelled and fork.cancel_reason_headers:
+        dialog.queue_optional_field_for_next_write(b"caller_reason", join_reason_lines(fork.cancel_reason_headers))
     dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.staged_optional_fields = None
@@ -160,8 +171,10 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
         p = _encode_buffer
         text = p[: _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)]
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
+    stage_failed_attempts(dialog, fork.forwarding, fork.branches, fork.final_status)
     dialog.on_failure(fork.final_status)
     if dialog.commit_failed:  # the table may be full, so the retry must not need more space
+        dialog.queue_optional_field_for_next_write(b"attempts", dialog.get_optional_field(b"attempts"))
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
 
 

@@ -16,9 +16,11 @@ from proxy.features.media.move_state import (
     load_move,
     put_move_result,
 )
+from proxy.features.media.one_way_audio import diagnose_audio
 from proxy.features.media.quality import (
     CallQualityStatsDict,
     add_packet_counts_of_previous_relays,
+    lacks_audio,
     merge_quality_stats,
     parse_media_relay_quality_stats,
 )
@@ -195,10 +197,10 @@ class MediaAnchor:
             current_dialog.get_optional_field(_DIALOG_FIELD_FOR_CALL_QUALITY),
             parse_media_relay_quality_stats(ng_response or {}, dialog_caller_tag(current_dialog)),
         )
-        silent_parties = [party for party, received in stats.items() if not received["packets"]]
-        if silent_parties and current_dialog.answered_ms:
-            self.worker.counters.add(CALLS_WITH_ONE_WAY_AUDIO, 1)
-            stats["silent"] = sorted(silent_parties)
+        if lacks_audio(stats) and current_dialog.answered_ms:
+            stats |= diagnose_audio(current_dialog, ng_response or {}, stats)
+            if "stopped" in stats or ("silent" in stats and "on_hold" not in stats):
+                self.worker.counters.add(CALLS_WITH_ONE_WAY_AUDIO, 1)
         if recording:
             stats["recording"] = recording
         move, ended_ms = load_move(current_dialog) if current_dialog.media_move else None, current_dialog.ended_ms

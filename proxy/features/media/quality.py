@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -12,6 +11,7 @@ from proxy.features.media.relays import NgResponse
 from proxy.features.media.session import LINK_TAG_SUFFIX
 
 CallQualityStatsDict = dict[str, Any]
+MIN_AUDIO_GAP_S = 10  # longer than the usual interval between RTCP reports
 
 
 def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> CallQualityStatsDict:
@@ -22,35 +22,56 @@ def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> C
     result is empty if the response is malformed.
     """
     try:
-        return _stats_by_party(ng_response.get(b"tags") or {}, ng_response.get(b"SSRC") or {}, caller)
+        return _stats_by_party(find_relay_parties(ng_response, caller), ng_response.get(b"SSRC"))
     except (AttributeError, KeyError, TypeError, ValueError):
         return {}
 
 
-def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> CallQualityStatsDict:
-    """Build the call quality statistics of caller and callee from the `tags` and `SSRC` entries of
-    an rtpengine response.
-    """
-    by_party: CallQualityStatsDict = {}
-    for tag, party in tags.items():
-        party_name = "caller" if tag.removesuffix(LINK_TAG_SUFFIX) == caller else "callee"
-        stats: CallQualityStatsDict = {"packets": 0}
-        for stream in _rtp_streams(party):
-            stats["packets"] += int(stream[b"stats"][b"packets"])
-            report = reports.get(b"%d" % _main_ssrc(stream))
-            if report:
-                stats |= _rtcp_averages(report)
-        if party_name not in by_party or by_party[party_name]["packets"] < stats["packets"]:
-            by_party[party_name] = stats
+def find_relay_parties(ng_response: Any, caller: bytes) -> dict[str, Any]:
+    """Return a relay response's entries for "caller" and "callee". Of several, the one with the most packets counts."""
+    parties: dict[str, Any] = {}
+    for tag, party in (ng_response.get(b"tags") or {}).items():
+        name = "caller" if tag.removesuffix(LINK_TAG_SUFFIX) == caller else "callee"
+        if (
+            name not in parties
+            or _read_party(parties[name], None)[0]["packets"] < _read_party(party, None)[0]["packets"]
+        ):
+            parties[name] = party
+    return parties
+
+
+def _stats_by_party(parties: dict[str, Any], reports: Any) -> CallQualityStatsDict:
+    """Return the statistics of each party. One whose audio ended long before the other's has `idle_seconds`."""
+    by_party, last_audio_at = {}, {}
+    for name, party in parties.items():
+        by_party[name], last_audio_at[name] = _read_party(party, reports)
+    if last_audio_at.get("caller") and last_audio_at.get("callee"):
+        lead_s = last_audio_at["caller"] - last_audio_at["callee"]
+        idle = by_party["callee" if lead_s > 0 else "caller"]
+        if abs(lead_s) >= MIN_AUDIO_GAP_S:
+            idle["idle_seconds"] = abs(lead_s)
     return by_party
 
 
-def _rtp_streams(party: Any) -> Iterator[Any]:
-    """Yield the RTP streams of one party in a relay response."""
+def _read_party(party: Any, reports: Any) -> tuple[CallQualityStatsDict, int]:
+    """Return a party's statistics, and the relay's time of its last audio packet or 0. `reports` is by SSRC."""
+    stats, last_audio_at = {"packets": 0}, 0
     for media in party.get(b"medias", ()):
         for stream in media.get(b"streams", ()):
-            if b"RTP" in stream.get(b"flags", ()):
-                yield stream
+            if b"RTP" not in stream.get(b"flags", ()):
+                continue
+            stats["packets"] += int(stream[b"stats"][b"packets"])
+            if media.get(b"type") == b"audio":
+                last_audio_at = max(last_audio_at, int(stream.get(b"last packet", 0)))
+            report = reports and reports.get(b"%d" % _main_ssrc(stream))
+            if report:
+                stats |= _rtcp_averages(report)
+    return stats, last_audio_at
+
+
+def lacks_audio(stats: CallQualityStatsDict) -> bool:
+    """Return True if a party sent no RTP, or none towards the end of the call."""
+    return bool([sent for sent in stats.values() if not sent["packets"] or "idle_seconds" in sent])
 
 
 def _main_ssrc(stream: Any) -> int:
@@ -98,5 +119,7 @@ def merge_quality_stats(stored_json: bytes, new_stats: CallQualityStatsDict) -> 
     """Merge new call quality statistics into the JSON that the dialog record stores, and return the new JSON."""
     stored = decode_quality_stats(stored_json)
     for name, stats in new_stats.items():
+        if name in stored and isinstance(stats, dict) and "packets" in stats:
+            stored[name].pop("idle_seconds", None)  # at an earlier relay
         stored[name] = stored.get(name, {}) | stats if isinstance(stats, dict) else stats
     return orjson.dumps(stored) if stored else b""

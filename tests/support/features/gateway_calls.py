@@ -83,7 +83,7 @@ def callee_sends(kit: PolicyKit, invite: Sent, method: str, cseq: int, more: str
         f"{method} {target} SIP/2.0\n"
         f"Via: SIP/2.0/UDP {source};branch=z9hG4bK-callee-{cseq};rport\n"
         f"Max-Forwards: 70\n{routes}"
-        f"From: {(message.header(TO) or b'').decode()};tag=callee-{invite.to.port}\n"
+        f"From: {(message.header(TO) or b'').decode()};tag={kit._callee_to_tag(message, invite.to)}\n"
         f"To: {(message.header(FROM) or b'').decode()}\nCall-ID: {message.call_id.decode()}\n"
         f"CSeq: {cseq} {method}\n{more}Content-Length: 0\n"
     )

@@ -26,6 +26,7 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.core import ConnectionCommands, CoreCommands
 from workers.control.commands.dialog import DialogCommands
+from workers.control.commands.gateway_quality import GatewayQualityCommands
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.help_texts import describe_parameters, describe_result, describe_result_fields
 from workers.control.commands.history import HistoryCommands
@@ -54,6 +55,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     DatabaseCommands,
     DialogCommands,
     GatewayCommands,
+    GatewayQualityCommands,
     LimitCommands,
     MediaMoveCommands,
     StirCommands,
@@ -225,7 +227,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
     "Authentication and access": (AccessCommands,),
     "Dialogs": (DialogCommands,),
     "Transfers, B2BUA and call parking": (B2bCommands, ParkingCommands),
-    "Gateways and routing": (GatewayCommands,),
+    "Gateways and routing": (GatewayCommands, GatewayQualityCommands),
     "Rate limits and blocking": (LimitCommands,),
     "Media relays": (MediaMoveCommands,),
     "STIR/SHAKEN": (StirCommands,),

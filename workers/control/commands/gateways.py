@@ -88,6 +88,12 @@ class GatewayTableCommands(CommandGroup):
             process_context.tables.gateway_states, node, HybridClock()
         )
 
+    def find_gateway(self, name: str) -> GatewayEntry | None:
+        """Return the gateway with this name, or None."""
+        self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
+        entries = unique_gateway_entries(self._gateway_definitions.gateway_sets)
+        return next((entry for entry in entries if entry.name == name), None)
+
     def _state_row(self, entry: GatewayEntry) -> int:
         """Return the number of the gateway's row in the shared-memory table of gateway states.
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 
+import orjson
+
+from proxy.constants import SIP_PORT
 from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
 from proxy.errors import ShmError
 from proxy.limits import causes
@@ -22,7 +26,9 @@ from proxy.shm.history import (
     HistoryEvent,
 )
 from proxy.sip.address import parse_hostport_with_uri_params
-from workers.control.commands.command import NOT_FOUND, CommandError, CommandGroup, bytes_to_json_safe_str, command
+from proxy.sip.uri import parse_uri
+from workers.control.commands.command import NOT_FOUND, CommandError, bytes_to_json_safe_str, command
+from workers.control.commands.gateways import GatewayTableCommands
 from workers.control.commands.location import decode_bindings_without_tombstones
 from workers.control.event_text import (
     PLAIN_TEXT_FORMATTER,
@@ -60,7 +66,7 @@ PHONE_STATE_ORDER: Final = (
 )
 
 
-class HistoryCommands(CommandGroup):
+class HistoryCommands(GatewayTableCommands):
     """Management commands that show the event history of phones and calls.
 
     These commands only read the history. Another of the server's processes, `timekeeper`, writes
@@ -74,7 +80,7 @@ class HistoryCommands(CommandGroup):
         names = self.resolve_search_term(about)
         search_key = names[0] if len(names) == 1 else about.strip().encode()
         remedies = {}
-        for event in history.search(search_key, max(1, min(count, MAX_LISTED_EVENTS))):
+        for event in self.find_events(history, search_key, max(1, min(count, MAX_LISTED_EVENTS))):
             row = {
                 "time": _format_timestamp_ms(event.last_occurrence_ms),
                 "event": describe_history_event(history, event, search_key),
@@ -158,11 +164,22 @@ class HistoryCommands(CommandGroup):
                     "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
                 }
 
+    def find_events(self, history: CallAndRegistrationHistory, term: bytes, count: int) -> list[HistoryEvent]:
+        """Return the newest events for a search term. A gateway's include the calls to it and from its address."""
+        events = history.search(term, count)
+        gateway = self.find_gateway(bytes_to_json_safe_str(term))
+        if gateway is None:
+            return events
+        uri = parse_uri(gateway.uri.encode())
+        events += history.calls_to_gateway(term, count)
+        events += history.search(b"%b:%d" % (uri.host, uri.port or SIP_PORT), count)
+        return sorted(dict.fromkeys(events), key=lambda event: -event.last_occurrence_ms)[:count]
+
     def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and phone numbers that match an operator's search term; there may be none or several."""
         history, text = self.open_event_history(), search_term.strip()
         digits = normalize_phone_number(text)
-        if not digits or history.search(text.encode(), 1):
+        if not digits or self.find_gateway(text) or history.search(text.encode(), 1):
             return [text.encode()] if text else []
         names = [
             key for key, payload in self._registrations_matching(digits) if decode_bindings_without_tombstones(payload)
@@ -265,4 +282,7 @@ def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
     fields = {OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in event._asdict().items()}
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
+    for name in ("failed_attempts", "media"):
+        with suppress(orjson.JSONDecodeError):
+            fields[name] = orjson.loads(fields[name] or b"null")
     return {n: bytes_to_json_safe_str(item) if isinstance(item, bytes) else item for n, item in fields.items()}

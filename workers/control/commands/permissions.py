@@ -14,7 +14,7 @@ READ_ONLY_COMMANDS: Final = frozenset(
     clusterer_list_topology db_get db_status dlg_find dlg_list dlg_list_ctx domain_dump dp_translate dr_number_routing
     dr_reload_status ds_list gateway_list get_statistics help history lb_list list_all_profiles list_statistics
     parked_list phone_list pike_list profile_get_size profile_get_values profile_list_dlgs ps reg_list rl_dump_pipe
-    rl_get_pid rl_list rtpengine_calls rtpengine_show
+    explain_state gateway_quality rl_get_pid rl_list rtpengine_calls rtpengine_show
     sr_get_status sr_list_identifiers sr_list_reports sr_list_status stir_cache
     streams_list subnet_dump subscriptions_list table_get table_list ul_dump ul_show_contact uptime version warnings
     which

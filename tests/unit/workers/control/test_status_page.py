@@ -21,10 +21,10 @@ from workers.control.charts import DAY, render_day_charts, render_hour_charts, s
 from workers.control.commands import CommandRegistry
 from workers.control.event_text import format_clock_time, format_event_sentence, format_rejection_sentence
 from workers.control.health import HealthCheckResult, HealthStatus
+from workers.control.ladder import render_ladder_diagram
 from workers.control.markup import (
     HTML_FORMATTER,
     render_colored_state,
-    render_ladder_diagram,
     render_search_link,
 )
 from workers.control.number_matching import matches_phone_number, normalize_phone_number
@@ -487,3 +487,37 @@ def test_traced_calls_are_listed_newest_first_and_by_party(context, timekeeper):
     store.store(TracedMessage(0, b"a", b"b", b"t3", b"INVITE truncated"))
     for fields, calls in (({}, ["t2", "t1"]), ({"q": ALICE.decode()}, ["t1"])):
         assert re.findall(r'href="/\?q=(t\d)"', page(context, **fields)) == calls
+
+
+def test_ladder_diagram_separates_callees_at_one_address():
+    def traced(source, destination, line, branch, to_tag=""):
+        text = (
+            f"{line}\r\nVia: SIP/2.0/UDP x;branch=z9hG4bK{branch}\r\nFrom: <sip:a@x>;tag=1\r\nTo: <sip:b@x>{to_tag}\r\n"
+            f"Call-ID: c\r\nCSeq: 1 {'BYE' if 'BYE' in line else 'INVITE'}\r\n\r\n"
+        )
+        return TracedMessage(0, source, destination, b"c", text.encode())
+
+    ladder = render_ladder_diagram(
+        [
+            traced(b"caller", b"us", "INVITE sip:b@x SIP/2.0", 0),
+            traced(b"us", b"pbx", "INVITE sip:desk@x SIP/2.0", 1),
+            traced(b"us", b"pbx", "INVITE sip:mobile@x SIP/2.0", 2),
+            traced(b"pbx", b"us", "SIP/2.0 486 Busy", 1, ";tag=d"),
+            traced(b"pbx", b"us", "SIP/2.0 200 OK", 2, ";tag=m"),
+            traced(b"us", b"pbx", "BYE sip:x SIP/2.0", 3, ";tag=m"),
+        ]
+    )
+    assert re.findall(r"colspan=(\d)><details", ladder) == list("224244")
+
+
+def test_command_and_page_show_a_rejection_after_which_another_gateway_answered(context, timekeeper):
+    attempts = b'[{"gateway":"north","code":503,"phrase":"<Full>"}]'
+    answered = CALL._replace(code=200, gateways=b"north south", number=b"1", failed_attempts=attempts)
+    for number in range(3):
+        timekeeper.record_event(answered._replace(call_id=b"%d" % number))
+    timekeeper.record_event(CALL._replace(code=200, source=b"192.0.2.8:5060"))
+    events = CommandRegistry(context).call("history", ["north"])["events"]
+    rejection = 'tried north: 503 "<Full>"'
+    assert [rejection in each["event"] for each in events] == [True, True, True, False]
+    assert [visible_text(page(context, q=query)).count(rejection) for query in ("north", "")] == [3, 1]
+    assert 'north rejected the last 3 calls: 503 "<Full>"' in visible_text(page(context))

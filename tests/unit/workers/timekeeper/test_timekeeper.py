@@ -444,7 +444,7 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(context, monke
         return [tick(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
     clock, followed, swept = [100.0], [], []
-    timekeeper = SimpleNamespace(is_answered_call_webhook_enabled=is_followed)
+    timekeeper = SimpleNamespace(is_answered_call_webhook_enabled=is_followed, watch_media=lambda *_: False)
     timekeeper.report_answered_calls_to_webhook = lambda now, _: followed.append(now)
     timekeeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
     monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: timekeeper)

@@ -1,0 +1,62 @@
+"""ASR, ACD and PDD per gateway and hour, across restarts and nodes."""
+
+import time
+
+import pytest
+
+from proxy.shm import gateway_table
+from tests.support.workers.changed_settings import with_setting
+from workers.control.commands import CommandRegistry
+from workers.control.commands.command import CommandError
+from workers.control.gateway_report import render_gateway_comparison
+from workers.timekeeper.gateway_quality import GatewayQualitySampler
+
+NOW = 1_800_000_000 + 600
+
+
+@pytest.fixture
+def report(context, monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: NOW)
+    return lambda **parameters: CommandRegistry(context).call("gateway_quality", parameters)
+
+
+def record_calls(context, hours_ago, *results):
+    """Start a timekeeper and count calls to north: 200 rings after 800 ms and lasts a minute; 0 is a timeout."""
+    durations, table = {}, context.tables.gateways
+    sampler = GatewayQualitySampler(context, durations, lambda: [b"north", b"south"])
+    row = table.find_or_allocate_row(b"north", 1)
+    for status in results:
+        table.increment_counter(row, gateway_table.CALLS_ATTEMPTED_COUNTER)
+        if status == 200:
+            table.increment_counter(row, gateway_table.CALLS_ANSWERED_COUNTER)
+            table.increment_counter(row, gateway_table.CALLS_RINGING_OR_ANSWERED_COUNTER)
+            table.increment_counter(row, gateway_table.POST_DIAL_DELAY_MS_COUNTER, 800)
+            durations[b"south north"] = [60_000]
+        elif status:
+            table.count_failure(row, status)
+        sampler.sample((NOW - hours_ago * 3_600) * 1_000)
+
+
+def test_totals_cover_a_day_of_all_nodes_and_timekeepers(context, report):
+    for hours_ago in range(30, 0, -1):
+        record_calls(context, hours_ago, 200)
+    record_calls(context, 0, 200, 503)
+    context.config = with_setting(context.config, "node", "id", 2)
+    record_calls(context, 0, 503, 0)
+    (row,) = report(hours=1)["Gateways"]
+    assert list(row.values()) == ["north", 4, 1, 25, 60, 800, "503 (2), timeout (1)"]
+    assert [hour["attempts"] for hour in report(gateway="north")["Hours"]] == [4] + [1] * 23
+    page = render_gateway_comparison(report(hourly=True), NOW)
+    assert ("ASR <b>89 %</b>" in page, page.count("V40z")) == (True, 4 * 24)
+
+
+def test_record_is_removed_a_day_after_its_last_call(context, report):
+    record_calls(context, 0, 200)
+    GatewayQualitySampler(context, {}, list).tick((NOW + 86_400) * 1_000)
+    assert report()["Gateways"] == []
+
+
+@pytest.mark.parametrize(("parameters", "message"), [({"gateway": "west"}, "no gateway"), ({"hours": 25}, "1 and 24")])
+def test_wrong_parameter_is_named(report, parameters, message):
+    with pytest.raises(CommandError, match=message):
+        report(**parameters)

@@ -1,0 +1,80 @@
+"""Describes the failed attempts, the end and the audio of a call in the history, as plain text."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+import orjson
+
+from proxy.dialog.call_detail import decode_utf8_for_json
+from proxy.dialog.states import END_REASON_TEXTS, EndReason
+from proxy.limits.causes import CAUSES
+from proxy.shm.history import HistoryEvent
+from proxy.sip.reason import Q850_CAUSE_NAMES, find_q850_cause
+
+_ENDING_BY_REASON: Final = {
+    END_REASON_TEXTS[EndReason.DOWNSTREAM_BYE]: "the caller hung up",
+    END_REASON_TEXTS[EndReason.UPSTREAM_BYE]: "the callee hung up",
+    END_REASON_TEXTS[EndReason.MI_TERMINATION]: "the server ended the call on request",
+}
+_OTHER_PARTY: Final = {"caller": "callee", "callee": "caller"}
+_AUDIO_MEASURES: Final = {
+    "packets": "{:,} packets",
+    "lost_percent": "{:g} % lost",
+    "jitter_ms": "jitter {:g} ms",
+    "mos": "MOS {:g}",
+    "idle_seconds": "none in the last {} s",
+}
+_MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # the JSON may come from another node
+
+
+def describe_call_summary(event: HistoryEvent) -> list[str]:
+    """Return the clauses that follow the outcome of a call."""
+    clauses = [_describe_end(event)]
+    if attempts := list_failed_attempts(event):
+        clauses.append("tried " + ", ".join(f"{name}: {result}" for name, result in attempts))
+    with suppress(*_MALFORMED):
+        clauses += _describe_audio(orjson.loads(event.media or b"{}"))
+    return [clause for clause in clauses if clause]
+
+
+def list_failed_attempts(event: HistoryEvent) -> list[tuple[str, str]]:
+    """Return the gateway or address of each failed attempt, with its result."""
+    try:
+        attempts = orjson.loads(event.failed_attempts or b"[]")
+        return [(str(each.get("gateway") or each["destination"]), _describe_result(each)) for each in attempts]
+    except _MALFORMED:
+        return []
+
+
+def _describe_result(attempt: dict[str, Any]) -> str:
+    if "code" not in attempt:
+        cause = CAUSES.get(attempt["cause"].encode())
+        return str(attempt["cause"]) if cause is None else cause.text
+    patterns = {"code": "{}", "phrase": '"{}"', "details": "({})"}
+    return " ".join(pattern.format(attempt[name]) for name, pattern in patterns.items() if name in attempt)
+
+
+def _describe_end(event: HistoryEvent) -> str:
+    reason, header = decode_utf8_for_json(event.reason), decode_utf8_for_json(event.hangup_reason)
+    if "text=" not in header and (name := Q850_CAUSE_NAMES.get(find_q850_cause(event.hangup_reason))):
+        header += f", {name}"
+    if event.code != 200 or not reason:
+        return f"Reason: {header}" if header else ""
+    ending = _ENDING_BY_REASON.get(reason, f"the server ended the call ({reason})")
+    return f"{ending} (Reason: {header})" if header else ending
+
+
+def _describe_audio(media: dict[str, Any]) -> list[str]:
+    clauses = [
+        f"audio from {party} to {_OTHER_PARTY[party]} stopped about {seconds:,} s after the answer"
+        for party, seconds in media.get("stopped", {}).items()
+    ]
+    if media.get("on_hold"):
+        clauses.append("the call ended on hold")
+    for party in _OTHER_PARTY:
+        sent = media.get(party, {})
+        if measures := [pattern.format(sent[name]) for name, pattern in _AUDIO_MEASURES.items() if name in sent]:
+            clauses.append(f"RTP from the {party}: {', '.join(measures)}")
+    return clauses
