@@ -10,3 +10,12 @@
 /* Every compiled function calls this when an exception propagates. Marking it cold makes GCC move
    the error handling out of the hot path. */
 static void __Pyx_AddTraceback(const char *, int, int, const char *) __attribute__((cold, unused));
+
+/* `Arena.u16`, `u32` and `u64` without a call, unless the offset is invalid and the method has to raise its error.
+   setup_support/static_binding.py puts this in their place. */
+#define ARENA_LOAD(bits, object, offset, skip_dispatch) ({ \
+    __auto_type arena_ = (object); \
+    size_t at_ = (offset); \
+    __builtin_expect(at_ % (bits / 8) == 0 && (at_ | (bits / 8 - 1)) < arena_->size, 1) \
+        ? __atomic_load_n((uint##bits##_t *)(arena_->base + at_), __ATOMIC_ACQUIRE) \
+        : arena_->__pyx_vtab->u##bits(arena_, at_, skip_dispatch); })

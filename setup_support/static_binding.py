@@ -28,6 +28,13 @@ VIRTUAL_CALL = re.compile(
 )
 
 
+ARENA_LOAD = re.compile(
+    r"\(\(struct __pyx_vtabstruct_5proxy_3shm_5arena_Arena \*\)[\w>.-]+__pyx_vtab\)->u(?P<bits>16|32|64)\("
+)
+# Python subclasses cannot override the `cpdef` methods of these modules, most of which are shorter than that check.
+MODULES_WITHOUT_OVERRIDES = ("proxy.dialog.view", "proxy.shm.chains")
+
+
 class StaticBindings(NamedTuple):
     """The inputs for rewriting one module, which are therefore part of the module's hash."""
 
@@ -73,6 +80,9 @@ def bind_statically(code: str, bindings: StaticBindings) -> str:
     """Return the C code of a member of the library with its bindings applied."""
     own_function = rf"(?m)^static (?!CYTHON_INLINE)(?=[^(\n]*\b__pyx_f_{bindings.prefix}\w+\()"
     code = re.sub(own_function, f"{HIDDEN} ", code)
+    if bindings.prefix in map(mangle, MODULES_WITHOUT_OVERRIDES):
+        code = code.replace("if (unlikely(__pyx_skip_dispatch)) ;", "if (1) ;")
+    code = ARENA_LOAD.sub(r"ARENA_LOAD(\g<bits>, ", code)
     code = _bind_functions(code, bindings)
     code = _bind_methods(code, bindings)
     return _fold_constants(code, bindings.constants)

@@ -30,8 +30,10 @@ USED_ELSEWHERE = {
         "partition_name",
     },
     "dialog fields that are read in place, or only by tests": {
-        "end_reason_text", "ended_at_ms", "identity_headers",
-        "address_changes", "media_relay_state", "unreachable_since",
+        "end_reason_text", "identity_headers", "media_summary", "topology_hiding", "trunks",
+        "caller_cseq_at_last_proxy_request", "callee_cseq_at_last_proxy_request",
+        "previous_cseq_offset_to_caller", "previous_cseq_offset_to_callee",
+        "address_changes", "unreachable_since",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "setup_time",

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import cython
+
 from proxy.constants import FIRST_STREAM_LISTENER_ID, SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
@@ -21,7 +23,7 @@ from proxy.core.next_hop.flows import (
 )
 from proxy.core.next_hop.leg_route import LegRoute
 from proxy.core.next_hop.moved_phones import find_moved_party, find_moved_phone
-from proxy.dialog.nat import host_of, is_private_address
+from proxy.dialog.nat import is_private_address
 from proxy.dialog.validation import is_same_user_host_and_port
 from proxy.dialog.view import Party
 from proxy.registrar.binding import Binding
@@ -35,6 +37,11 @@ from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.references import split_replaces_value
 from proxy.sip.uri import aor_key, parse_uri, uri_with
+
+if cython.compiled:
+    from cython.cimports.proxy.dialog.nat import host_of  # type: ignore[import-untyped]
+else:
+    from proxy.dialog.nat import host_of
 
 
 def target_for_request_uri(forwarding_state: ForwardingState) -> Target:

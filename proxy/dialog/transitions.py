@@ -111,6 +111,9 @@ _SETUP_TIMEOUT_RESET_INTERVAL_S = 60
 _ACK_OVERDUE_MS = 2_000  # the 2xx has been sent three times; an earlier BYE may just have overtaken the ACK
 
 
+@cython.freelist(2)
+@cython.no_gc
+@cython.cclass
 class CalleeResponse:
     """A callee's response to an INVITE, with the socket and destination of its branch.
 

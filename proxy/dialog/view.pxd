@@ -12,7 +12,7 @@ from proxy.shm.named_values cimport decode_pairs, encode_pairs, find_value_by_na
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, immutable_copy, mutable_copy
 from proxy.sip.grammar cimport find_byte, slice_bytes
 
-cdef int FLAGS_OFFSET, LEG_FLAGS_OFFSET, LEG_TAG_INDEX, VARIABLES_INDEX, _DELETED
+cdef int FLAGS_OFFSET, LEG_FLAGS_OFFSET, LEG_TAG_INDEX, VARIABLES_INDEX, FROM_URI_INDEX, TO_URI_INDEX, _DELETED
 cdef int FLAG_CALLER_IS_GATEWAY, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_GATEWAY
 
 cdef class DialogView:
@@ -55,7 +55,6 @@ cdef class _Text:
 cdef class _Optional:
     cdef bytes name
 
-@cython.locals(party=Party)
 cdef DialogView _call_of(object view)
 @cython.locals(party=Party)
 cdef Py_ssize_t _own_leg_of(object view) except -2

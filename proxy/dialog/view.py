@@ -23,10 +23,12 @@ from proxy.dialog.layout import (
     FLAG_CALLER_IS_GATEWAY,
     FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
+    FROM_URI_INDEX,
     LEG_FLAG_GATEWAY,
     LEG_FLAGS_OFFSET,
     LEG_TAG_INDEX,
     STATE_OFFSET,
+    TO_URI_INDEX,
     VARIABLES_INDEX,
 )
 from proxy.dialog.nat import host_of
@@ -112,12 +114,10 @@ class _Optional:
 
 def _call_of(view: Any) -> DialogView:
     if type(view) is Party:
-        party = view
-        return party.dialog
+        return cython.cast(Party, view).dialog
     if view is None:
         raise AttributeError("a field of the dialog record needs an instance")
-    call: DialogView = view
-    return call
+    return cython.cast(DialogView, view)
 
 
 def _own_leg_of(view: Any) -> int:
@@ -180,8 +180,8 @@ class DialogView:
     invite_cseq = _Number(4, layout.INVITE_CSEQ_OFFSET)
     end_reason = _Number(2, layout.END_REASON_OFFSET)
     end_code = _Number(2, layout.END_STATUS_CODE_OFFSET)
-    from_uri = _Text(layout.FROM_URI_INDEX)
-    to_uri = _Text(layout.TO_URI_INDEX)
+    from_uri = _Text(FROM_URI_INDEX)
+    to_uri = _Text(TO_URI_INDEX)
     mangled_from_uri = _Text(layout.REWRITTEN_FROM_URI_INDEX)
     mangled_to_uri = _Text(layout.REWRITTEN_TO_URI_INDEX)
     sharing_tag = _Text(layout.SHARING_TAG_INDEX)
@@ -440,7 +440,7 @@ class Party:
     @property
     def uri(self) -> bytes:
         """The From or To URI that named the party in the received INVITE."""
-        return self.dialog.from_uri if self.is_caller else self.dialog.to_uri
+        return read_dialog_string(self.dialog.encoded_record, FROM_URI_INDEX if self.is_caller else TO_URI_INDEX)
 
     @property
     def account(self) -> bytes:

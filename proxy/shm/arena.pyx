@@ -32,11 +32,14 @@ cdef extern from *:
 
     static int64_t shm_stores_until_crash = 0;
 
+    static __attribute__((noreturn, noinline, cold)) void shm_crash(void) {
+        kill(getpid(), SIGKILL);
+        for (;;) pause();
+    }
+
     static inline void CRASHPOINT(void) {
-        if (__builtin_expect(shm_stores_until_crash != 0, 0) && --shm_stores_until_crash == 0) {
-            kill(getpid(), SIGKILL);
-            for (;;) pause();
-        }
+        if (__builtin_expect(shm_stores_until_crash != 0, 0) && --shm_stores_until_crash == 0)
+            shm_crash();
     }
 
     #define SHM_LOAD(p) __atomic_load_n((p), __ATOMIC_ACQUIRE)
@@ -275,6 +278,10 @@ cpdef int64_t arm_crash(int64_t stores) noexcept:
     return remaining
 
 
+cdef int _raise_out_of_bounds(Arena arena, size_t at, size_t length) except -1:
+    raise ShmError(f"{arena.path}: {length} bytes at {at} are outside or not aligned")
+
+
 cdef Arena _map(str path, int mode, size_t size, int inherited_fd=-1):
     cdef Arena arena = Arena.__new__(Arena)
     cdef void *base
@@ -350,7 +357,8 @@ cdef class Arena:
 
     cdef int _check_bounds(self, size_t at, size_t length, size_t align) except -1:
         if length > self.size or at > self.size - length or at & (align - 1):
-            raise ShmError(f"{self.path}: {length} bytes at {at} are outside or not aligned")
+            _raise_out_of_bounds(self, at, length)
+            return -1  # so that the compiler sees that the caller does not continue
         return 0
 
     cpdef uint16_t u16(self, size_t at) except? 65535:

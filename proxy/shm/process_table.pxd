@@ -6,13 +6,6 @@ from proxy.shm.arena cimport Arena
 
 cdef unsigned long long _MASK64
 
-cdef inline int _add_to_counter(Arena arena, size_t offset, int64_t amount) except -1:
-    """Add `amount` to one of this process's counters. The offset must be within the file."""
-    if arena.base == NULL:
-        return arena.add_unshared_u64(offset, amount)  # raises, because the file is closed
-    (<uint64_t *>(arena.base + offset))[0] += amount
-    return 0
-
 @cython.final
 cdef class Counters:
     cdef Arena _arena
@@ -24,6 +17,7 @@ cdef class Counters:
     @cython.locals(value="uint64_t")
     cpdef int64_t get(self, uint32_t counter) except? -1
     cpdef int set(self, uint32_t counter, int64_t value) except -1
+    cdef int _add_to_extra_counter(self, uint32_t counter, int64_t amount) except -1
     cdef Counters _require_extra_counters(self, uint32_t counter)
 
 
@@ -43,3 +37,10 @@ cdef class ProcessTable:
     cpdef int64_t counter_total(self, uint32_t counter) except? -1
     cdef ProcessTable _require_extra_counters_table(self, uint32_t counter)
     cdef size_t _row_offset(self, uint32_t row) except 0
+
+cdef inline int _add_to_counter(Counters counters, size_t offset, int64_t amount) except -1:
+    """Add `amount` to one of this process's counters. The offset must be within the file."""
+    if counters._arena.base == NULL:
+        return counters._arena.add_unshared_u64(offset, amount)  # raises, because the file is closed
+    (<uint64_t *>(counters._arena.base + offset))[0] += amount
+    return 0

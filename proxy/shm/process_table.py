@@ -21,9 +21,10 @@ from proxy.shm.arena import Arena
 
 if not cython.compiled:
 
-    def _add_to_counter(arena: Arena, offset: int, amount: int) -> None:
+    def _add_to_counter(counters: Counters, offset: int, amount: int) -> int:
         """Add `amount` to the counter at `offset`, which only this process writes."""
-        arena.add_unshared_u64(offset, amount)
+        counters._arena.add_unshared_u64(offset, amount)
+        return 0
 
 
 _MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
@@ -77,9 +78,11 @@ class Counters:
     def add(self, counter: int, amount: int = 1) -> int:
         """Add `amount`, which may be negative, to a counter."""
         if counter >= self.counter_count:
-            return self._require_extra_counters(counter).add(counter - self.counter_count, amount)
-        _add_to_counter(self._arena, self.first_counter_offset + 8 * counter, amount)
-        return 0
+            return self._add_to_extra_counter(counter, amount)
+        return _add_to_counter(self, self.first_counter_offset + 8 * counter, amount)
+
+    def _add_to_extra_counter(self, counter: int, amount: int) -> int:
+        return self._require_extra_counters(counter).add(counter - self.counter_count, amount)
 
     def get(self, counter: int) -> int:
         """Return this process's value of a counter."""

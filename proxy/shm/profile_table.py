@@ -315,9 +315,10 @@ class DialogProfileTable:
             self._finish_interrupted_ops()
         entry_index = cursor
         end = min(cursor + limit, self.profile_entry_capacity)
-        hashes = self.arena.copy(_KEY_HASH_ARRAY_OFFSET + 4 * cursor, 4 * (max(end, cursor) - cursor))
-        if hashes == bytes(len(hashes)):  # most of the table is unused
-            entry_index = max(end, cursor)
+        start, size = _KEY_HASH_ARRAY_OFFSET + 4 * cursor, 4 * (max(end, cursor) - cursor)
+        if self.arena.is_zero(start, size):  # most of the table is unused
+            entry_index, size = max(end, cursor), 0
+        hashes = self.arena.copy(start, size)
         while entry_index < end:
             if get_u32(hashes, 4 * (entry_index - cursor)):
                 offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES

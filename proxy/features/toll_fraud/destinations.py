@@ -250,7 +250,8 @@ def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Ta
     dialog, method = forwarding_state.dialog, forwarding_state.message.method
     if dialog is not None and dialog.has_leg():
         recipient = dialog.recipient()
-        seen_at, is_verified = recipient.address, _needs_no_address_check(recipient)
+        seen_at = recipient.address
+        is_verified = seen_at == address.hostport_with_uri_params or _needs_no_address_check(recipient)
         if is_verified or seen_at:
             is_party = is_verified or _is_address_allowed_for_party(forwarding_state.worker, seen_at, address, method)
             # on the second pass of a spiral, the Route parameters prove the party

@@ -32,6 +32,7 @@ from workers.control.commands.help_texts import describe_parameters, describe_re
 from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
 from workers.control.commands.location import LocationCommands
+from workers.control.commands.media import MediaCommands
 from workers.control.commands.media_moves import MediaMoveCommands
 from workers.control.commands.parking import ParkingCommands
 from workers.control.commands.permissions import hide_secrets, is_change
@@ -229,7 +230,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
     "Transfers, B2BUA and call parking": (B2bCommands, ParkingCommands),
     "Gateways and routing": (GatewayCommands, GatewayQualityCommands),
     "Rate limits and blocking": (LimitCommands,),
-    "Media relays": (MediaMoveCommands,),
+    "Media relays": (MediaCommands, MediaMoveCommands),
     "STIR/SHAKEN": (StirCommands,),
     "Connections": (ConnectionCommands,),
     "Policy tables": (ScriptTableCommands,),
