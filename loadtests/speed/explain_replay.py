@@ -77,7 +77,7 @@ def measure(server: PreloadedServer, users: list[str], count: int) -> float:
 
 
 def main() -> int:
-    """Replay a fifth of the CDRs and then all. Return 1 if that takes too long."""
+    """Replay a tenth of the CDRs and then all. Return 1 if that takes too long."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cdrs", type=int, default=100_000)
     parser.add_argument("--users", type=int, default=10_000)
@@ -87,7 +87,7 @@ def main() -> int:
         write_set_up(Path(directory), users)
         server = PreloadedServer(Path(directory), SETTINGS).start()
         try:
-            measure(server, users, options.cdrs // 5)
+            measure(server, users, options.cdrs // 10)
             return int(measure(server, users, options.cdrs) > options.cdrs * MAX_CPU_S_PER_CDR)
         finally:
             server.cleanup()

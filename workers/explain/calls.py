@@ -37,6 +37,7 @@ class Call(NamedTuple):
     """What the policy's `now()` returns; None for the present."""
     headers: tuple[str, ...] = ()
     listener: int = 0
+    reuses_challenge: bool = False
 
     def build_invite(self, serial: int, cseq: int, credentials: str = "") -> bytes:
         """Return the INVITE, with a G.711 offer. `serial` distinguishes calls, and `credentials` is a header line."""
@@ -99,7 +100,8 @@ def build_call_from_cdr(sandbox: Sandbox, cdr: Mapping[str, Any]) -> Call:
     if gateway is not None and callee.is_sip and callee.user and not identity.is_ours(callee):
         uri = f"sip:{callee.user.decode()}@{identity.default_host.decode()}"  # carriers put their own host in To
     listener = 0 if gateway is None else identity.listener_by_socket.get(gateway.socket, 0)
-    return Call(uri, cdr["caller"], cdr["callee"], source, account.rsplit("@", 1)[0], start, listener=listener)
+    username = account.rsplit("@", 1)[0]
+    return Call(uri, cdr["caller"], cdr["callee"], source, username, start, listener=listener, reuses_challenge=True)
 
 
 def _parse_uri(text: str) -> Uri:

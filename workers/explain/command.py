@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from contextlib import ExitStack, redirect_stdout, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +26,7 @@ from workers.explain.replay import Replay, format_replay_report, without_load_an
 from workers.explain.sandbox import Sandbox, open_sandbox
 from workers.explain.simulation import simulate_call
 from workers.explain.snapshot import NodeSnapshot, take_snapshot
+from workers.explain.watchdog import watch_calls
 from workers.runtime.revision import ConfigRevision
 from workers.settings.file import load_config
 from workers.settings.policy_code import PolicyCode, compile_policy
@@ -111,7 +111,8 @@ def _explain_call(options: ExplainOptions) -> dict[str, Any]:
         call = build_call(sandbox, options.number, options.caller, options.gateway, options.source)
         unix_time = datetime.fromisoformat(options.when).timestamp() if options.when else None
         call = call._replace(headers=tuple(options.headers), unix_time=unix_time)
-        return build_call_report(call, simulate_call(sandbox, call, traced_files=sources), sources)
+        with watch_calls():
+            return build_call_report(call, simulate_call(sandbox, call, traced_files=sources), sources)
 
 
 def _replay(options: ExplainOptions) -> dict[str, Any]:
@@ -125,8 +126,11 @@ def _replay(options: ExplainOptions) -> dict[str, Any]:
         replay = Replay(current, new)
         progress = _Progress(replay)
         stack.callback(progress.erase)
+        restart_watchdog = stack.enter_context(watch_calls())
         for name, file in files.items():
-            replay.replay_file(name, file, options.encoding, partial(progress.show, name, file))
+            for _ in replay.replay_file(name, file, options.encoding):
+                restart_watchdog()
+                progress.show(name, file)
     report = replay.report()
     for problem in report["problems"]:
         print(f"{problem}.", file=sys.stderr)

@@ -67,8 +67,19 @@ _DETAILS: Final[dict[str, Callable[[Outcome], str]]] = {
 }
 
 
+def _collect_compared_values(outcome: Outcome) -> list[object]:
+    values: list[object] = [outcome.status, outcome.error, outcome.account, outcome.redirects]
+    for each in outcome.attempts:
+        values += each.step, each.name, each.address, each.balanced
+        if each.invite is not None:
+            values += each.invite.request_uri, _read_caller_id(each.invite)
+    return values
+
+
 def find_difference(current: Outcome, new: Outcome) -> Difference | None:
     """Return the most important difference between two outcomes, or None if they are equivalent."""
+    if _collect_compared_values(current) == _collect_compared_values(new):
+        return None
     before, after = describe_route(current), describe_route(new)
     if before != after:
         is_forwarded = new.attempts and not new.error

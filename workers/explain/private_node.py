@@ -102,7 +102,7 @@ def _adapt_config(config: Config, snapshot: NodeSnapshot, directory: Path) -> Co
         "workers": {"udp": 1},
         "location": {"capacity": _SPARE_RECORDS + location_size},
         "dialog": {"capacity": _SPARE_RECORDS + len(snapshot.memory.calls_by_profile_key), "sharing_tag": ""},
-        "auth": {"nonces": _SPARE_RECORDS, "cache": min(config.auth.cache, _MAX_CACHED_USERS)},
+        "auth": {"bind_source": False, "nonces": _SPARE_RECORDS, "cache": min(config.auth.cache, _MAX_CACHED_USERS)},
         "control": {"history_hours": 0},
     }
     sections = {name: getattr(config, name).model_copy(update=values) for name, values in changes.items()}

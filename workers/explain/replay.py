@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from proxy.errors import ConfigError, SipherdError
+from proxy.errors import SipherdError
 from workers.cli.cdr_reader import PROBLEM_TRUNCATED_LINE, CdrReader, UnreadableCdrLine
 from workers.explain.calls import Call, build_call_from_cdr
 from workers.explain.differences import CallGroups, find_difference
@@ -39,10 +39,8 @@ class Replay:
         self._transfers = self._unlike_cdr = self._unreadable = 0
         self._problems: list[str] = []
 
-    def replay_file(
-        self, name: str, file: io.BufferedReader, encoding: str | None, on_progress: Callable[[], object]
-    ) -> None:
-        """Compare the calls of one file. `on_progress` is called after each."""
+    def replay_file(self, name: str, file: io.BufferedReader, encoding: str | None) -> Iterator[None]:
+        """Compare the calls of one file, and yield after each."""
         reader = CdrReader(file, encoding, partial(self._on_unreadable_line, name))
         for cdr in reader:
             try:
@@ -50,13 +48,11 @@ class Replay:
                     self._transfers += 1
                 else:
                     self._compare(cdr)
-            except ConfigError:  # the policy is broken, not the CDR
-                raise
             except SipherdError as error:
                 self._unreadable += 1
                 if len(self._problems) < _MAX_LISTED_PROBLEMS:
                     self._problems.append(f"{name}:{reader.line_number}: {error}")
-            on_progress()
+            yield
 
     def _on_unreadable_line(self, name: str, problem: UnreadableCdrLine) -> None:
         self._unreadable += problem.kind != PROBLEM_TRUNCATED_LINE  # the server may be writing that line

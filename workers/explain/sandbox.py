@@ -67,6 +67,7 @@ class Sandbox(UdpWorker):
         cleanup.callback(self.resolver.close)
         self._snapshot = snapshot
         self.log = cast("CollectingLog", context.log)
+        self.credentials_by_host: dict[str, str] = {}  # header lines that callers may reuse, by the host in From
         self.request: ServerRequest | None = None  # the last one that the policy has received
         self.loop.proxy_core.policy = self._run_policy
         self.services = Services(self, allowed, cleanup)

@@ -11,8 +11,10 @@ from contextlib import ExitStack
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+import orjson
+
 from proxy.features.lookups.http_lookup import (
-    LOOKUP_UNREACHABLE,
+    LOOKUP_OK,
     PUSH_NOTIFICATION_URL_MARKER,
     HttpLookupClient,
     HttpLookupRequest,
@@ -129,8 +131,8 @@ class Services:
 
     def _run_http_request(self, query: HttpLookupRequest) -> None:
         if query.url == PUSH_NOTIFICATION_URL_MARKER:  # never sent, because it would ring a phone
-            self.push_count += 1
-            self._http_client.on_result(encode_http_result(query.lookup_id, 0, LOOKUP_UNREACHABLE))
+            self.push_count += orjson.loads(query.body or b"")["event"] != "cancel"
+            self._http_client.on_result(encode_http_result(query.lookup_id, 200, LOOKUP_OK))
         elif "http" in self._allowed:
             self._http_client.on_result(self._asyncio.run(self._fetch(query)))
         else:

@@ -20,10 +20,10 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from workers.explain.calls import Call, describe_address
 from workers.explain.sandbox import Sandbox
-from workers.explain.watchdog import watch_call
 from workers.testing.policy_kit import credentials, is_digest_challenge
 
 _MAX_STEPS: Final = 2_000
+_MAX_REUSED_CHALLENGES: Final = 10_000
 _MAX_LINES: Final = 1_000
 _MAX_INVITES_OF_CALLER: Final = 3  # a second challenge may name another realm
 
@@ -73,19 +73,18 @@ class Outcome:
 
 
 def simulate_call(sandbox: Sandbox, call: Call, serial: int = 1, traced_files: Collection[str] = ()) -> Outcome:
-    """Route a call, and record the lines that run in `traced_files`.
+    """Route a call. With `traced_files`, also record the lines that run in them, and the skipped gateways.
 
     Calls with the same `serial` have the same Call-ID, and their policies get the same random numbers.
     """
     simulation, previous_tracer = _Simulation(sandbox, call, serial, traced_files), sys.gettrace()
-    with watch_call():
-        sys.settrace(simulation.on_trace_event if traced_files else previous_tracer)
-        try:
-            simulation.run()
-        finally:
-            sys.settrace(previous_tracer)
-        outcome = simulation.complete_outcome()
-        sandbox.reset(has_live_dialog=outcome.status < 300 and not outcome.is_undetermined)
+    sys.settrace(simulation.on_trace_event if traced_files else previous_tracer)
+    try:
+        simulation.run()
+    finally:
+        sys.settrace(previous_tracer)
+    outcome = simulation.complete_outcome()
+    sandbox.reset(has_live_dialog=outcome.status < 300 and not outcome.is_undetermined)
     return outcome
 
 
@@ -94,6 +93,9 @@ class _Simulation:
         self._sandbox, self._call, self._serial, self._traced_files = sandbox, call, serial, traced_files
         self._outcome = Outcome()
         self._cseq = self._step = 0
+        # Like a phone, a replay reuses a challenge. An anonymous caller's From does not determine the realm.
+        is_reusable = call.reuses_challenge and call.username and "anonymous" not in call.from_uri.lower()
+        self._host = call.from_uri.partition("@")[2] if is_reusable else ""
         self._targets: list[Target] = []
         worker = sandbox.worker_context
         self._listener = worker.server_identity.find_compatible_listener(call.source, call.listener)
@@ -114,7 +116,7 @@ class _Simulation:
     def run(self) -> None:
         """Exchange messages until the caller has a final response, or the policy waits for something withheld."""
         sandbox, outcome, layer = self._sandbox, self._outcome, self._sandbox.transaction_layer
-        self._send_invite()
+        self._send_invite(sandbox.credentials_by_host.get(self._host, ""))
         for _ in range(_MAX_STEPS):
             sandbox.run_services()
             if layer.outbox or sandbox.services.push_count:
@@ -128,7 +130,8 @@ class _Simulation:
                 sandbox.advance_clock(max(deadline, sandbox.worker_context.now))
         outcome.error = f"step {_MAX_STEPS}: the call has no end"
 
-    def _send_invite(self, authorization: str = "") -> None:
+    def _send_invite(self, template: str) -> None:
+        authorization = template.replace("<uri>", self._call.request_uri).replace("<user>", self._call.username)
         self._cseq += 1
         self._outcome.lines.clear()
         random.seed(self._serial)
@@ -176,7 +179,10 @@ class _Simulation:
         if response.cseq != self._cseq:  # a retransmitted challenge
             return
         if call.username and self._cseq < _MAX_INVITES_OF_CALLER and is_digest_challenge(response):
-            self._send_invite(credentials(response, "INVITE", call.request_uri, call.username, ""))
+            template = credentials(response, "INVITE", "<uri>", "<user>", "")  # the sandbox accepts any digest
+            if self._host and self._cseq == 1 and len(self._sandbox.credentials_by_host) < _MAX_REUSED_CHALLENGES:
+                self._sandbox.credentials_by_host[self._host] = template
+            self._send_invite(template)
             return
         outcome.status, outcome.reason = response.status, response.reason.decode(errors="replace")
         if 300 <= response.status < 400:
@@ -194,6 +200,8 @@ class _Simulation:
             if not outcome.attempts and (request.failure_cause or request.rejected_by):
                 cause = CAUSES.get(request.failure_cause or default_cause(request.rejected_by, outcome.status))
                 outcome.cause = "" if cause is None else cause.text
-        invited, started = {each.name for each in outcome.attempts}, {name for _, name in self._list_gateway_branches()}
-        outcome.skipped = dict(sandbox.gateway_sets.find_skipped(sandbox.worker_context, invited, started))
+        if self._traced_files:
+            invited = {attempt.name for attempt in outcome.attempts}
+            started = {name for _, name in self._list_gateway_branches()}
+            outcome.skipped = dict(sandbox.gateway_sets.find_skipped(sandbox.worker_context, invited, started))
         return outcome

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
@@ -13,8 +13,11 @@ MAX_CPU_S_PER_CALL = 10.0
 
 
 @contextmanager
-def watch_call() -> Iterator[None]:
-    """Raise KeyboardInterrupt or ConfigError from the block, although the core catches all that a policy raises."""
+def watch_calls() -> Iterator[Callable[[], None]]:
+    """Raise KeyboardInterrupt or ConfigError from the block, although the core catches all that a policy raises.
+
+    The block must call the function that it gets between two simulated calls.
+    """
     errors: list[BaseException] = []
 
     def on_signal(number: int, frame: FrameType | None) -> None:
@@ -25,11 +28,16 @@ def watch_call() -> Iterator[None]:
         errors.append(KeyboardInterrupt() if number == signal.SIGINT else ConfigError([message]))
         raise KeyboardInterrupt
 
+    def restart() -> None:
+        if errors:
+            raise errors[0]
+        signal.setitimer(signal.ITIMER_VIRTUAL, MAX_CPU_S_PER_CALL, MAX_CPU_S_PER_CALL)
+
     signal.signal(signal.SIGVTALRM, on_signal)
     previous_handler = signal.signal(signal.SIGINT, on_signal)
-    signal.setitimer(signal.ITIMER_VIRTUAL, MAX_CPU_S_PER_CALL)
     try:
-        yield
+        restart()
+        yield restart
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         signal.signal(signal.SIGINT, previous_handler)
