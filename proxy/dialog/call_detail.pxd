@@ -62,7 +62,7 @@ cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_l
 )
 cdef Py_ssize_t _find_answering_leg_offset(bytes encoded_dialog) except -1
 @cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
-               index=Py_ssize_t, size=Py_ssize_t)
+               index=Py_ssize_t)
 cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
 cdef int _add_seconds_to_cdr(bytes prefix, unsigned long long milliseconds) except -1

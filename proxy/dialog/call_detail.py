@@ -305,16 +305,9 @@ def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
     line.add(prefix)
     if not text:
         return line.add(b'""')
-    index, size = 0, len(text)
-    while (
-        index + 4 <= size
-        and is_plain[p[index]] & is_plain[p[index + 1]] & is_plain[p[index + 2]] & is_plain[p[index + 3]]
-    ):
-        index += 4
-    while index < size and is_plain[p[index]]:
-        index += 1
-    if index < size:
-        return line.add(orjson.dumps(decode_utf8_for_json(text)))
+    for index in range(len(text)):
+        if not is_plain[p[index]]:
+            return line.add(orjson.dumps(decode_utf8_for_json(text)))
     line.add(b'"')
     line.add(text)
     return line.add(b'"')
