@@ -74,7 +74,7 @@ FULL_OPT_FLAGS = ["-O2"]
 FULL_OPT_MODULES = {
     *("bytes_builder", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"),
     *("chains", "fields", "record", "slabs", "view"),
-    *("matching", "process_table", "timers"),
+    *("flow_token", "inbox", "matching", "process_table", "timers"),
 }
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]

@@ -42,6 +42,15 @@ cdef extern from *:
             shm_crash();
     }
 
+    /* Calls `Arena._check_bounds` only to raise its error, so that a valid access saves no registers. */
+    static inline int shm_fits(size_t size, size_t at, size_t length, size_t align) {
+        if (__builtin_constant_p(length) && length == align)
+            return !(at & (align - 1)) && (at | (align - 1)) < size;
+        return length <= size && at <= size - length && !(at & (align - 1));
+    }
+    #define SHM_RAISE(arena, ...) (arena->__pyx_vtab->_check_bounds(arena, __VA_ARGS__), -1)
+    #define CHECK_BOUNDS(arena, ...) (likely(shm_fits(arena->size, __VA_ARGS__)) ? 0 : SHM_RAISE(arena, __VA_ARGS__))
+
     #define SHM_LOAD(p) __atomic_load_n((p), __ATOMIC_ACQUIRE)
     #define SHM_STORE(p, v) (CRASHPOINT(), __atomic_store_n((p), (v), __ATOMIC_RELEASE))
     #define SHM_FETCH_ADD(p, v) (CRASHPOINT(), __atomic_fetch_add((p), (v), __ATOMIC_ACQ_REL))
@@ -242,6 +251,7 @@ cdef extern from *:
     void SHM_PREFETCH(const unsigned char *at) noexcept
     void shm_cache_pages(int fd, size_t size) noexcept
     void SHM_FENCE() noexcept
+    int CHECK_BOUNDS(Arena arena, size_t at, size_t length, size_t align) except -1
     void SHM_FENCE_ACQUIRE() noexcept
     void SHM_FENCE_RELEASE() noexcept
     void CRASHPOINT() noexcept
@@ -276,10 +286,6 @@ cpdef int64_t arm_crash(int64_t stores) noexcept:
     cdef int64_t remaining = shm_stores_until_crash
     shm_stores_until_crash = stores
     return remaining
-
-
-cdef int _raise_out_of_bounds(Arena arena, size_t at, size_t length) except -1:
-    raise ShmError(f"{arena.path}: {length} bytes at {at} are outside or not aligned")
 
 
 cdef Arena _map(str path, int mode, size_t size, int inherited_fd=-1):
@@ -357,66 +363,65 @@ cdef class Arena:
 
     cdef int _check_bounds(self, size_t at, size_t length, size_t align) except -1:
         if length > self.size or at > self.size - length or at & (align - 1):
-            _raise_out_of_bounds(self, at, length)
-            return -1  # so that the compiler sees that the caller does not continue
+            raise ShmError(f"{self.path}: {length} bytes at {at} are outside or not aligned")
         return 0
 
     cpdef uint16_t u16(self, size_t at) except? 65535:
-        self._check_bounds(at, 2, 2)
+        CHECK_BOUNDS(self, at, 2, 2)
         return load_u16(<uint16_t *>(self.base + at))
 
     cpdef uint32_t u32(self, size_t at) except? 4294967295:
-        self._check_bounds(at, 4, 4)
+        CHECK_BOUNDS(self, at, 4, 4)
         return load_u32(<uint32_t *>(self.base + at))
 
     cpdef uint64_t u64(self, size_t at) except? 18446744073709551615:
-        self._check_bounds(at, 8, 8)
+        CHECK_BOUNDS(self, at, 8, 8)
         return load_u64(<uint64_t *>(self.base + at))
 
     cpdef int put_u16(self, size_t at, uint16_t value) except -1:
-        self._check_bounds(at, 2, 2)
+        CHECK_BOUNDS(self, at, 2, 2)
         store_u16(<uint16_t *>(self.base + at), value)
         return 0
 
     cpdef int put_u32(self, size_t at, uint32_t value) except -1:
-        self._check_bounds(at, 4, 4)
+        CHECK_BOUNDS(self, at, 4, 4)
         store_u32(<uint32_t *>(self.base + at), value)
         return 0
 
     cpdef int put_u64(self, size_t at, uint64_t value) except -1:
-        self._check_bounds(at, 8, 8)
+        CHECK_BOUNDS(self, at, 8, 8)
         store_u64(<uint64_t *>(self.base + at), value)
         return 0
 
     cpdef int add_u64(self, size_t at, int64_t amount) except -1:
-        self._check_bounds(at, 8, 8)
+        CHECK_BOUNDS(self, at, 8, 8)
         SHM_FETCH_ADD(<uint64_t *>(self.base + at), <uint64_t>amount)
         return 0
 
     cpdef int add_unshared_u64(self, size_t at, int64_t amount) except -1:
-        self._check_bounds(at, 8, 8)
+        CHECK_BOUNDS(self, at, 8, 8)
         store_u64(<uint64_t *>(self.base + at), load_u64(<uint64_t *>(self.base + at)) + amount)
         return 0
 
     cpdef bint compare_swap_u32(self, size_t at, uint32_t expected, uint32_t value) except -1:
-        self._check_bounds(at, 4, 4)
+        CHECK_BOUNDS(self, at, 4, 4)
         return shm_compare_swap_u32(<uint32_t *>(self.base + at), expected, value)
 
     cpdef uint64_t fetch_add_u64(self, size_t at, uint64_t amount) except? 18446744073709551615:
-        self._check_bounds(at, 8, 8)
+        CHECK_BOUNDS(self, at, 8, 8)
         return SHM_FETCH_ADD(<uint64_t *>(self.base + at), amount)
 
     cpdef bint compare_swap_u64(self, size_t at, uint64_t expected, uint64_t value) except -1:
-        self._check_bounds(at, 8, 8)
+        CHECK_BOUNDS(self, at, 8, 8)
         return shm_compare_swap_u64(<uint64_t *>(self.base + at), expected, value)
 
     cpdef uint64_t sum_recent_counts(self, size_t at, size_t words, uint32_t oldest,
                              uint32_t span) except? 0:
-        self._check_bounds(at, 8 * words, 8)
+        CHECK_BOUNDS(self, at, 8 * words, 8)
         return shm_sum_recent(<uint64_t *>(self.base + at), words, oldest, span)
 
     cpdef bint is_unchanged(self, size_t at, uint32_t value) except -1:
-        self._check_bounds(at, 4, 4)
+        CHECK_BOUNDS(self, at, 4, 4)
         return load_u32(<uint32_t *>(self.base + at)) == value
 
     cpdef int fence(self) except -1:
@@ -425,19 +430,19 @@ cdef class Arena:
 
     cpdef int put(self, size_t at, bytes data) except -1:
         cdef size_t length = PyBytes_GET_SIZE(data)
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         shm_put(self.base + at, PyBytes_AS_STRING(data), length)
         return 0
 
     cpdef int zero(self, size_t at, size_t length) except -1:
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         CRASHPOINT()
         SHM_FENCE_RELEASE()
         memset(self.base + at, 0, length)
         return 0
 
     cpdef bint is_zero(self, size_t at, size_t length) except -1:
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         if length == 0:
             return True
         cdef bint is_zero = self.base[at] == 0 and memcmp(self.base + at, self.base + at + 1, length - 1) == 0
@@ -448,33 +453,33 @@ cdef class Arena:
         return shm_next_data_offset(self.descriptor, at, self.size)
 
     cpdef bytes copy(self, size_t at, size_t length):
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         cdef bytes data = PyBytes_FromStringAndSize(<char *>self.base + at, length)
         SHM_FENCE_ACQUIRE()
         return data
 
     cpdef bint equals(self, size_t at, bytes data) except -1:
         cdef size_t length = PyBytes_GET_SIZE(data)
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         cdef bint is_equal = memcmp(self.base + at, PyBytes_AS_STRING(data), length) == 0
         SHM_FENCE_ACQUIRE()
         return is_equal
 
     cpdef int prefetch(self, size_t at, size_t length) except -1:
         cdef size_t line
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         for line in range(0, length, 64):
             SHM_PREFETCH(self.base + at + line)
         return 0
 
     cpdef uint64_t hash_range(self, size_t at, size_t length, uint64_t seed) except? 0:
-        self._check_bounds(at, length, 1)
+        CHECK_BOUNDS(self, at, length, 1)
         cdef uint64_t value = shm_fold(self.base + at, length, seed)
         SHM_FENCE_ACQUIRE()
         return value
 
     cpdef int init_lock(self, size_t at) except -1:
-        self._check_bounds(at, 48, 8)
+        CHECK_BOUNDS(self, at, 48, 8)
         memset(self.base + at, 0, SIZEOF_LOCK)
         if shm_init_lock(self.base + at):
             raise ShmError(f"{self.path}: this system has no robust process-shared mutex")
@@ -482,7 +487,7 @@ cdef class Arena:
 
     cpdef bint lock(self, size_t at) except -1:
         cdef int error
-        self._check_bounds(at, 48, 8)
+        CHECK_BOUNDS(self, at, 48, 8)
         error = shm_lock(self.base + at, self.lock_wait_ns)
         if error == 0 or error == EOWNERDEAD:
             return error == EOWNERDEAD
@@ -492,7 +497,7 @@ cdef class Arena:
 
     cpdef int try_lock(self, size_t at) except -1:
         cdef int error
-        self._check_bounds(at, 48, 8)
+        CHECK_BOUNDS(self, at, 48, 8)
         error = shm_try_lock(self.base + at)
         if error == 0:
             return 0
@@ -503,13 +508,13 @@ cdef class Arena:
         raise ShmError(f"{self.path}: the lock at {at} is unusable: {strerror(error).decode()}")
 
     cpdef int mark_consistent(self, size_t at) except -1:
-        self._check_bounds(at, 48, 8)
+        CHECK_BOUNDS(self, at, 48, 8)
         if shm_mark_consistent(self.base + at):
             raise ShmError(f"{self.path}: the lock at {at} cannot be adopted")
         return 0
 
     cpdef int unlock(self, size_t at) except -1:
-        self._check_bounds(at, 48, 8)
+        CHECK_BOUNDS(self, at, 48, 8)
         if shm_unlock(self.base + at):
             raise ShmError(f"{self.path}: the lock at {at} is not held by this process")
         return 0
