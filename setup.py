@@ -73,9 +73,11 @@ LIGHT_OPT_FLAGS = [
 FULL_OPT_FLAGS = ["-O2"]
 FULL_OPT_MODULES = {
     *("bytes_builder", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"),
-    *("chains", "fields", "record", "slabs", "view"),
-    *("flow_token", "inbox", "matching", "process_table", "timers"),
+    *("flow_token", "inbox", "matching", "process_table", "timers", "view"),
 }
+# These consist of small accessors and short loops over a record's header, which -O3 inlines and unrolls.
+UNROLL_FLAGS = ["-O3"]
+UNROLLED_MODULES = {"chains", "changes", "dialog", "fields", "record", "slabs", "table"}
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 C_REWRITER = Path("setup_support/static_binding.py")
@@ -118,6 +120,8 @@ def is_project_file(path):
 def compiler_flags(source):
     """Return the C compiler flags for a module."""
     path = Path(source)
+    if path.stem in UNROLLED_MODULES:
+        return [*UNROLL_FLAGS, *COMPILE_FLAGS]
     return [
         *(FULL_OPT_FLAGS if path.suffix == ".pyx" or path.stem in FULL_OPT_MODULES else LIGHT_OPT_FLAGS),
         *COMPILE_FLAGS,
@@ -348,7 +352,7 @@ class BuildModules(build_ext):
         with ThreadPoolExecutor() as pool:  # runs while the declarations are parsed
             headers = {
                 flags[0]: pool.submit(self.precompiled_header, f"{self.scratch}/{flags[0]}", flags)
-                for flags in (FULL_OPT_FLAGS, LIGHT_OPT_FLAGS)
+                for flags in (UNROLL_FLAGS, FULL_OPT_FLAGS, LIGHT_OPT_FLAGS)
                 if flags[0] in needed
             }
             self.translator = CythonTranslator([ext.sources[0] for ext in missing], self.hasher)

@@ -313,7 +313,9 @@ class Dialog(DialogView):
         self.commit_change(_apply_rewritten_uris, (self, contact, from_uri, to_uri), True)
 
     def on_failure(self, status: int) -> bool:
-        """End the dialog after a final response of 300 or more; return False if it had already ended."""
+        """End the dialog after a final response of 300 or more; return False if it was answered or has ended."""
+        if STATE_EARLY < read_state(self.encoded_record) < STATE_DELETED:
+            return False
         reason = END_REASON_CANCELLED if self.cancelled else END_REASON_FAILED
         return self.end(EVENT_INVITE_FAILED, reason, status)
 
