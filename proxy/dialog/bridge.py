@@ -7,7 +7,8 @@ party of one call then go to the remaining party of the other.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import Field, dataclass, fields
+from functools import cache
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -41,23 +42,23 @@ class SerializableDialogData:
     # because other versions read them during an upgrade and in a cluster.
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {}
 
+    @classmethod
+    @cache
+    def _stored_fields(cls) -> dict[bytes, Field[Any]]:
+        return {cls.STORED_NAME_BY_FIELD.get(item.name, item.name).encode(): item for item in fields(cls)}
+
     def encode(self) -> bytes:
         """Serialize the fields as name/value pairs, omitting empty ones."""
-        pairs = []
-        for field in fields(self):
-            value = getattr(self, field.name)
-            text = value if isinstance(value, bytes) else b"%d" % value
-            if value:
-                pairs.append((self.STORED_NAME_BY_FIELD.get(field.name, field.name).encode(), text))
-        return encode_pairs(pairs)
+        values = [(key, getattr(self, field.name)) for key, field in self._stored_fields().items()]
+        return encode_pairs([(key, item if isinstance(item, bytes) else b"%d" % item) for key, item in values if item])
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        field_by_name = {cls.STORED_NAME_BY_FIELD.get(item.name, item.name): item for item in fields(cls)}
+        field_by_name = cls._stored_fields()
         values: dict[str, Any] = {}
         for key, value in decode_pairs(data):
-            if field := field_by_name.get(key.decode("ascii", "replace")):
+            if field := field_by_name.get(key):
                 values[field.name] = value if field.type == "bytes" else int(value)
         return cls(**values)
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
-from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.move_state import SESSION_LOST, MediaMove, load_move
-from proxy.features.media.session import MediaSession
+from proxy.features.media.session import MediaSession, decode_media_session
+
+_read_session = lru_cache(maxsize=8)(decode_media_session)  # one step reads a session many times
 
 
 def leading_key(call: DialogView) -> bytes:
@@ -33,8 +36,8 @@ class Conversation:
 
     @property
     def sessions(self) -> list[tuple[Dialog, MediaSession]]:
-        """The calls that have a session on a relay, with that session."""
-        stored = [(call, load_media_session(call)) for call in self.calls]
+        """The calls that have a session on a relay, with that session, which must not be changed."""
+        stored = [(call, _read_session(call.media_relay_state)) for call in self.calls]
         return [(call, session) for call, session in stored if session.relay_name and session.sdp_by_tag]
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
+from itertools import islice
 from typing import Final, NamedTuple
 
 from proxy.dialog.nat import host_of
@@ -18,6 +19,9 @@ from proxy.transaction.timers import TimerOwner
 _TICK_S: Final = 0.01
 _STEPS_PER_TICK: Final = 50
 _MAX_PENDING_RELAY_COMMANDS: Final = 16  # beyond that, only one step is taken per tick
+# Their responses queue up in front of new calls. A run that waits longer for a slow party no longer counts.
+_MAX_ACTIVE_RUNS: Final = 24
+_ACTIVE_FOR_S: Final = 0.25
 MAX_MOVES_PER_WORKER: Final = 20_000
 _STALLED_AFTER_S: Final = 200.0  # longer than the re-INVITEs of one attempt can take
 
@@ -107,7 +111,7 @@ class MoveScheduler(TimerOwner):
         self._is_timer_running = False
         try:
             for _ in range(_STEPS_PER_TICK):
-                if not self._queue or self._queue[0][0] > now:
+                if not self._queue or self._queue[0][0] > now or self._is_saturated(now):
                     break
                 key = heappop(self._queue)[1]
                 self._resumed_at[key] = now
@@ -116,3 +120,7 @@ class MoveScheduler(TimerOwner):
                     break
         finally:
             self._start_timer()
+
+    def _is_saturated(self, now: float) -> bool:
+        oldest = next(islice(reversed(self._resumed_at.values()), _MAX_ACTIVE_RUNS - 1, None), None)
+        return oldest is not None and now < oldest + _ACTIVE_FOR_S
