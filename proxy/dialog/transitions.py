@@ -199,6 +199,14 @@ def apply_1xx_to_dialog(
     return draft
 
 
+def _reuse_leg(record: bytes, leg: int, texts: tuple[bytes, ...]) -> bytes:
+    """Give a leg another callee's tag, Contact, route set, socket, destination and NAT address."""
+    fields = LEG_TAG_INDEX, LEG_CONTACT_INDEX, LEG_ROUTES_INDEX, LEG_SOCKET_INDEX, LEG_DESTINATION_INDEX
+    for field, text in zip((*fields, LEG_NAT_ADDRESS_INDEX), texts, strict=True):
+        record = replace_leg_field(record, leg, field, text)
+    return record
+
+
 def apply_2xx_to_dialog(
     record: bytes, store: DialogStore, dialog_id: bytes, callee: CalleeResponse, is_cancelled: bool
 ) -> bytearray | None:
@@ -239,15 +247,7 @@ def apply_2xx_to_dialog(
         leg = _find_reusable_leg(record)
         if leg < 0:
             return None
-        for field, text in (
-            (LEG_TAG_INDEX, response.to_tag),
-            (LEG_CONTACT_INDEX, contact),
-            (LEG_ROUTES_INDEX, routes),
-            (LEG_SOCKET_INDEX, socket),
-            (LEG_DESTINATION_INDEX, destination),
-            (LEG_NAT_ADDRESS_INDEX, address),
-        ):
-            record = replace_leg_field(record, leg, field, text)
+        record = _reuse_leg(record, leg, (response.to_tag, contact, routes, socket, destination, address))
     if callee.dialog_leg_flags & LEG_FLAG_STORE_SDP:
         record = replace_leg_field(record, leg, LEG_SDP_INDEX, extract_sdp_to_store(response))
     draft = mutable_copy(record)

@@ -114,10 +114,10 @@ class _Optional:
 
 def _call_of(view: Any) -> DialogView:
     if type(view) is Party:
-        return cython.cast(Party, view).dialog
+        return cython.cast(Party, view).dialog  # type: ignore[no-any-return]
     if view is None:
         raise AttributeError("a field of the dialog record needs an instance")
-    return cython.cast(DialogView, view)
+    return cython.cast(DialogView, view)  # type: ignore[no-any-return]
 
 
 def _own_leg_of(view: Any) -> int:

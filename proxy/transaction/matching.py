@@ -76,8 +76,8 @@ class TransactionTable:
             entry = entry.next_in_bucket
         return None
 
-    @cython.boundscheck(False)
-    @cython.wraparound(False)
+    @cython.boundscheck(False)  # type: ignore[untyped-decorator]
+    @cython.wraparound(False)  # type: ignore[untyped-decorator]
     def add(self, method: str, key: bytes, entry: TransactionEntry) -> None:
         """Add a transaction under this method and key."""
         entry.method = method
@@ -87,8 +87,8 @@ class TransactionTable:
         self.buckets[key_hash & self.bucket_mask] = entry
         self.transaction_count += 1
 
-    @cython.boundscheck(False)
-    @cython.wraparound(False)
+    @cython.boundscheck(False)  # type: ignore[untyped-decorator]
+    @cython.wraparound(False)  # type: ignore[untyped-decorator]
     def remove(self, entry: TransactionEntry) -> None:
         """Remove a transaction if it is in the table."""
         bucket_index = entry.key_hash & self.bucket_mask

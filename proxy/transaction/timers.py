@@ -65,8 +65,8 @@ class TimerQueue:
         self.batching_delay_s = min(duration * _TIMER_BATCHING_DELAY_FRACTION, _MAX_BATCHING_DELAY_S)
         self.last_fired_at = -NO_DEADLINE
 
-    @cython.boundscheck(False)
-    @cython.wraparound(False)
+    @cython.boundscheck(False)  # type: ignore[untyped-decorator]
+    @cython.wraparound(False)  # type: ignore[untyped-decorator]
     def start(self, deadline: float, owner: TimerOwner, timer: int) -> int:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
         block = self.newest_block
@@ -101,8 +101,8 @@ class TimerQueue:
         self.last_fired_at = now
         return fired
 
-    @cython.boundscheck(False)
-    @cython.wraparound(False)
+    @cython.boundscheck(False)  # type: ignore[untyped-decorator]
+    @cython.wraparound(False)  # type: ignore[untyped-decorator]
     def _remove_first(self) -> None:
         block = self.oldest_block
         block.timer_owners[block.first_pending_index] = None

@@ -143,10 +143,13 @@ class Baresip:
             f"{route};regint={expires}"
             f";answermode={answer_mode};audio_codecs=PCMU/8000/1{more}\n"
         )
+        self._start(directory, ":" in local)
+
+    def _start(self, directory: Path, uses_ipv6: bool) -> None:
         (directory / "contacts").write_text("")
         with (directory / "out.log").open("wb") as out:
             self.process = subprocess.Popen(
-                ["baresip", "-f", str(directory), *(("-6",) if ":" in local else ("-4",))],
+                ["baresip", "-f", str(directory), "-6" if uses_ipv6 else "-4"],
                 cwd=directory,
                 stdin=subprocess.PIPE,
                 stdout=out,

@@ -263,7 +263,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         return statistic_descriptions()
     methods = {
         name: method
-        for group in (CommandRegistry, *COMMAND_GROUPS)
+        for group in (CommandRegistry, *COMMAND_GROUPS, MediaCommands)
         for name, method in vars(group).items()
         if getattr(method, "is_command", False)
     }

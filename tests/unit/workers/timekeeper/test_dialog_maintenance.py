@@ -28,7 +28,7 @@ from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
-from tests.support.calls.dialog_views import view_of
+from tests.support.calls.dialog_views import add_flags, view_of
 from tests.support.shm.processes import run
 from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
 from tests.support.workers.changed_settings import with_setting
@@ -82,7 +82,8 @@ class Node:
 
     def ended(self, flags: int = 0, tag: bytes = b"") -> Dialog:
         dialog = self.call(tag=tag)
-        assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
+        assert dialog.update(add_flags, flags)
+        assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
         return dialog
 
     def tick(self, seconds: int) -> int:
