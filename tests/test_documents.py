@@ -85,7 +85,10 @@ def blocks() -> list[tuple[str, str]]:
 
 
 SETTINGS = [(page, each) for page, each in blocks() if re.match(r"\[[\w.]+\]\n", each)]
-SNIPPETS = [(page, each) for page, each in blocks() if re.search(r"\brequest\.\w+\(", each)]
+# The output of `sipherd explain` quotes lines of a policy.
+SNIPPETS = [
+    (page, each) for page, each in blocks() if re.search(r"\brequest\.\w+\(", each) and not each.startswith("Call:")
+]
 
 
 @pytest.mark.parametrize(("page", "text"), SETTINGS)

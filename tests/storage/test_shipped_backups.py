@@ -34,6 +34,9 @@ def install(source, node, request):
         source.parent, node.config_path.parent, ignore=shutil.ignore_patterns("node_modules", "__pycache__", "examples")
     )
     text, ports = re.sub(r"(?m)^#.*\n", "", source.read_text()), defaultdict(lambda: find_free_port(2))
+    if source.parent.name == "container":  # the image adds both
+        shutil.copy(PROJECT_ROOT / "conf/routing.py", directory)
+        text = text.replace("env:SIPHERD_LISTEN", "127.0.0.1:5060")
     text += "" if "[listen]" in text else '\n[listen]\nudp = ["127.0.0.1:5060"]\n'
     ports[re.search(r'udp = \["(.*?)"', text)[1]] = node.port
     if "runtime_dir" not in text:

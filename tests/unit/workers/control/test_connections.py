@@ -552,6 +552,7 @@ def test_exiting_streams_process_invalidates_its_flows(context):
         process.process_context, process.loop, process.flow_table = (context, server.loop, server.flows)
         process.dispatcher_to_workers = WorkerDispatcher(context)
         context.stream_tables = SimpleNamespace(flow_tables=FlowTables([server.flows]))
+        process.resetter = SimpleNamespace(tick=lambda *_: None)
         context.supervisor_liveness_fd, context.stop_fd = os.eventfd(0), os.eventfd(1)
         assert (process.serve(), server.flows.owner_process_state) == (0, STREAMS_PROCESS_STATE_STOPPED)
         assert (

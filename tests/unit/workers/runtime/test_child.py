@@ -240,6 +240,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(context: ChildP
             raise ValueError("no")
         return None if len(prepared) < 2 else lambda: committed.append(context.policy_bytecode)
 
+    context.policy_bytecode = b""
     prepared, committed, reload_state, results = [], [], context.config_reload_state, []
     context.reload_prepare_callback = prepare
     (
@@ -264,6 +265,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(context: ChildP
 
 
 def test_committed_revision_is_applied_even_after_next_offer(context: ChildProcessContext):
+    context.policy_bytecode = b""
     reload_state, results = context.config_reload_state, []
     for script, is_committed in ((b"second", True), (b"third", False), (b"fourth", False)):
         (
