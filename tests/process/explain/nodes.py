@@ -63,6 +63,7 @@ class Node(ExitStack):
             database.executescript(self._localize(ROWS))
 
     def __enter__(self):
+        self.hosts_without_pings = set()
         self.server.start()
         return self
 
@@ -124,6 +125,8 @@ class Node(ExitStack):
 
     def _respond(self, sock, request, status):
         host = sock.getsockname()[0]
+        if request.method == "OPTIONS" and host in self.hosts_without_pings:
+            return
         contact = f"Contact: <sip:{host}:{self.port}>\r\n".encode()
         status = status or (480 if host in PHONE_HOSTS.values() else 503)
         # A gateway that has sent 100 stays up, however often it fails.

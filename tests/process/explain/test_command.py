@@ -113,10 +113,13 @@ def test_skipped_gateways_have_their_reasons(node, explain):
     node.server.ctl("ds_set_state", "i", "pool", "c")
     assert node.place_call(call_to(node, "+12125550100", OFFLINE), answers=True)[1] == 200
     node.server.ctl("ds_set_state", "a", "pool", "b")
+    node.hosts_without_pings.add("127.0.7.62")  # a response would mark it as up again
     set_gateway_health(table, table.find_row(b"b"), True, b"no answer", wall_ms())
     _, report = explain("--from", ALICE, "+12125550100", "--json")
     assert node.place_call(call_to(node, "+12125550100")) == ([], report["status"])
     node.server.ctl("ds_set_state", "a", "pool", "c")
+    node.hosts_without_pings.clear()
+    set_gateway_health(table, table.find_row(b"b"), False, b"", wall_ms())
     assert report["skipped"] == {"a": "at its call limit (1 in progress)", "b": "down (no answer)", "c": "disabled"}
 
 
