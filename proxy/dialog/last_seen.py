@@ -11,6 +11,7 @@ from proxy.dialog.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.outage import Outage
+from proxy.dialog.states import DialogState
 from proxy.dialog.view import Party
 
 _ACK_OVERDUE_MS = 1_000  # a single lost packet is not worth a write
@@ -37,8 +38,8 @@ def store_last_seen(dialog: Dialog) -> None:
 
 
 def on_answer_retransmitted(dialog: Dialog) -> None:
-    """Record a gateway's repeated 2xx as a sign of life, even after an ACK that may not have reached it."""
-    if dialog.is_live and dialog.answered_ms and _ms_since_answer(dialog) >= _ACK_OVERDUE_MS:
+    """Record a gateway's repeated 2xx as a sign of life, because a call is not pinged before its ACK."""
+    if dialog.state == DialogState.CONFIRMED_NA and _ms_since_answer(dialog) >= _ACK_OVERDUE_MS:
         store_last_seen(dialog)
 
 
