@@ -17,6 +17,7 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
+from tests.support.sizes import IS_FULL_SIZE
 from workers.settings.storage import DialogSettings
 
 pytestmark = [
@@ -268,3 +269,20 @@ def test_second_fault_before_each_message_of_a_move(tmp_path, relay, reason, fau
             office.assert_connected(*calls)
         finish(office, calls[0])
     assert position >= 10
+
+
+@pytest.mark.parametrize("reason", ["restart", "crash", "command"])
+@pytest.mark.parametrize("is_parked", [False, True], ids=["transfer", "retrieval"])
+def test_new_party_before_each_message_of_a_move(tmp_path, relay, reason, is_parked):
+    for position in range(-1, 16, 1 if IS_FULL_SIZE else 2):
+        (directory := tmp_path / str(position)).mkdir()
+        office, messages = Office(directory, relay), count()
+        (alice, bob), carol = connect(office), office.phone("carol", "rtp")
+        office.expected_warnings.add("media relay returned an error")
+        if is_parked:
+            bob.transfer("701"), office.wait(3)
+        join = partial(carol.dial, "701") if is_parked else partial(bob.transfer, "carol")
+        office.start_move(reason), position < 0 and join()
+        office.before_delivery = lambda: next(messages) == position and join()  # noqa: B023
+        office.wait(8)
+        office.assert_connected(alice, carol.call)
