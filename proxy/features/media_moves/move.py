@@ -167,7 +167,7 @@ class MoveRun:
         elif not self._is_ready():
             self._has_turn = False
             self._scheduler.pause(self, _POLL_MS)
-        elif not self._has_turn and (wait_ms := self._scheduler.reserve_turn(conversation)):
+        elif not self._has_turn and (wait_ms := self._scheduler.reserve_turn(conversation, move.cause == BY_COMMAND)):
             self._has_turn = True
             self._scheduler.pause(self, wait_ms)
         else:

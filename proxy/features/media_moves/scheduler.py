@@ -22,6 +22,7 @@ _MAX_PENDING_RELAY_COMMANDS: Final = 16  # beyond that, only one step is taken p
 # Their responses queue up in front of new calls. A run that waits longer for a slow party no longer counts.
 _MAX_ACTIVE_RUNS: Final = 24
 _ACTIVE_FOR_S: Final = 0.25
+_PLANNED_MOVES_PER_S: Final = 50  # these calls still have audio, and any queue between their re-INVITEs interrupts it
 MAX_MOVES_PER_WORKER: Final = 20_000
 _STALLED_AFTER_S: Final = 200.0  # longer than the re-INVITEs of one attempt can take
 
@@ -86,14 +87,17 @@ class MoveScheduler(TimerOwner):
         if message := self._repeated_requests.pop(run.key, b""):
             self.on_check_request(message)
 
-    def reserve_turn(self, conversation: Conversation) -> int:
+    def reserve_turn(self, conversation: Conversation, is_planned: bool) -> int:
         """Return the milliseconds until a conversation's gateways may be re-INVITEd."""
         now, turns = self._worker.now, self._next_turn_by_gateway
         hosts = [host_of(party.address) for party in conversation.parties if party.is_gateway()]
+        rate = self.settings.rate_per_gateway
+        if is_planned:
+            hosts, rate = [*hosts, b"planned"], min(rate, _PLANNED_MOVES_PER_S)
         if conversation.is_emergency or not hosts:
             return 0
         turn = max(now, *(turns.get(host, now) for host in hosts))
-        turns.update(dict.fromkeys(hosts, turn + self._count_workers() / self.settings.rate_per_gateway))
+        turns.update(dict.fromkeys(hosts, turn + self._count_workers() / rate))
         return int((turn - now) * 1_000)
 
     def _enqueue(self, due_at: float, key: bytes) -> None:
