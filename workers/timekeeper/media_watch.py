@@ -24,7 +24,8 @@ from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatc
 MEDIA_WATCH_INTERVAL_MS: Final = 100
 _SAMPLE_INTERVAL_S: Final = 0.5
 _SAMPLE_CALLS: Final = 8  # per relay
-_RECORDS_PER_SAMPLE: Final = 25
+_RECORDS_PER_SAMPLE: Final = 5
+_FEW_CALLS: Final = 100
 _RECHECK_INTERVAL_S: Final = 60.0  # between two rounds through the table
 _LOSSES_FOR_FULL_CHECK: Final = 3  # within a sample interval; rtpengine also drops single sessions that carry no RTP
 _FULL_CHECK_INTERVAL_S: Final = 2.0
@@ -116,8 +117,9 @@ class MediaWatch:
             self._is_checking_round = now >= self._round_at
             self._round_at = now + _RECHECK_INTERVAL_S if self._is_checking_round else self._round_at
         table, keys = self._tracker.store.table, list[bytes]()
+        limit = max(_RECORDS_PER_SAMPLE, _FEW_CALLS - table.count)  # it also limits the empty buckets per scan
         while len(keys) < _RECORDS_PER_SAMPLE:
-            rows, self._cursor = table.scan(self._cursor, _RECORDS_PER_SAMPLE)
+            rows, self._cursor = table.scan(self._cursor, limit)
             keys += [key for key, _ in rows]
             if not self._cursor:
                 break
