@@ -19,7 +19,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
-from proxy.features.media.move_state import BY_COMMAND, SESSION_LOST, MediaMove
+from proxy.features.media.move_state import BOTH_PARTIES, BY_COMMAND, SESSION_LOST, MediaMove
 from proxy.features.media.relays import NgResponse
 from proxy.features.media_moves.conversation import Conversation, leading_key
 from proxy.features.media_moves.offer import NOT_DELIVERED, MoveOffer
@@ -252,7 +252,12 @@ class MoveRun:
             return
 
         def on_result(offer: MoveOffer) -> None:
-            if self._reload():
+            if not self._reload():
+                return
+            if offer.is_overtaken:
+                self._move.moved_parties = BOTH_PARTIES
+                self._end_attempt(False)
+            else:
                 on_done(index, moved_before, offer)
 
         sender, recipient = conversation.parties[1 - index], conversation.parties[index]

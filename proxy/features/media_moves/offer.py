@@ -36,12 +36,14 @@ class MoveOffer:
         self._response: Message | None = None
         self._passes_relays = True
         self.status = NOT_DELIVERED
+        self.is_overtaken = False  # a transfer or retrieval has changed the parties meanwhile
         self.sent_sdp = b""
         self.answer_for_peer = b""  # the answer after the relays
         sender.dialog.select_sender(sender.callee_tag, sender.is_caller)
         legs = bridges.find_call_legs(sender.dialog, True)
         assert legs is not None
         self._legs = legs
+        self._bridge_states = {call.key: call.bridge_state for call in legs.calls}
 
     def send(self, sdp: bytes, passes_relays: bool) -> None:
         """Offer the peer's `sdp`. Without `passes_relays`, it is one that the relays have already rewritten."""
@@ -57,9 +59,28 @@ class MoveOffer:
             self._on_done(self)
 
     def _produce(self, message: Message, address: Address | None, on_sdp: Callable[[bytes], None]) -> None:
-        receiver = ReceivingLeg(self._legs.list_relay_hops(message) if self._passes_relays else [], address, None)
-        receiver.requires_relays = True
-        produce_sdp(self._bridges.worker, receiver, message, lambda out: on_sdp(extract_sdp(out) if out else b""))
+        """Pass a message through one relay after the other. A dead one delays it, and the call may change meanwhile."""
+        hops = self._legs.list_relay_hops(message) if self._passes_relays else []
+
+        def pass_on(produced: Message | None) -> None:
+            self.is_overtaken = self._has_conversation_changed(message.is_request)
+            if produced is None or self.is_overtaken:
+                on_sdp(b"")
+            elif not hops:
+                on_sdp(extract_sdp(produced))
+            else:
+                receiver = ReceivingLeg([hops.pop(0)], None if hops else address, None)
+                receiver.requires_relays = True
+                produce_sdp(self._bridges.worker, receiver, produced, pass_on)
+
+        pass_on(message)
+
+    def _has_conversation_changed(self, includes_transfers: bool) -> bool:
+        for key, bridge_state in self._bridge_states.items():
+            call = self._bridges.load_dialog(key)
+            if call is None or call.bridge_state != bridge_state or (includes_transfers and call.transfer_state):
+                return True
+        return False
 
     def _send_reinvite(self, sdp: bytes) -> None:
         cseq = self._bridges.allocate_cseq(self.recipient.reference) if sdp else 0
