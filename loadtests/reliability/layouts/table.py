@@ -1,8 +1,9 @@
-"""Generates the manual's table of features by layout: `python -m loadtests.reliability.layouts.table`."""
+"""Generates the manual's list of features by layout: `python -m loadtests.reliability.layouts.table`."""
 
 from __future__ import annotations
 
 import re
+import textwrap
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
@@ -13,16 +14,13 @@ PAGE: Final = PROJECT_ROOT / "docs/cluster.md"
 
 
 def format_table() -> str:
-    """Return the table, with a note for each cell that the matrix leaves out of a failover."""
-    layouts = LAYOUTS.values()
-    notes = list(dict.fromkeys(reason for layout in layouts for reason in layout.lost_in_failover.values()))
-    rows = [["Feature", *(layout.title for layout in layouts)], ["---"] * (len(layouts) + 1)]
-    for feature, state in {scenario.feature: scenario.state for scenario in SCENARIOS.values()}.items():
-        reasons = [layout.lost_in_failover.get(state) for layout in layouts]
-        rows.append([feature, *(f"Yes, but see {notes.index(reason) + 1}" if reason else "Yes" for reason in reasons)])
-    lines = [f"| {' | '.join(row)} |" for row in rows]
-    return "\n".join([*lines, "", *(f"{n}. Not across a failover. {note}" for n, note in enumerate(notes, 1)), ""])
+    """Return the tested features, and a table of what the matrix leaves out of a failover."""
+    titles = "; ".join(dict.fromkeys(scenario.feature for scenario in SCENARIOS.values()))
+    features = re.sub(r"\b[A-Z](?=[a-z])", lambda initial: initial[0].lower(), titles)
+    rows = [f"| {each.title} | {reason} |" for each in LAYOUTS.values() for reason in each.lost_in_failover.values()]
+    header = ["| Layout | Exception in a failover |", "|---|---|"]
+    return "\n".join([*textwrap.wrap(f"Tested: {features}.", 140), "", *header, *rows, ""])
 
 
 if __name__ == "__main__":
-    PAGE.write_text(re.sub(r"(?s)\| Feature \|.*?(?=\n## )", format_table(), PAGE.read_text(), count=1))
+    PAGE.write_text(re.sub(r"(?s)Tested: .*?(?=\n## )", format_table(), PAGE.read_text(), count=1))
