@@ -16,6 +16,8 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S
+from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
@@ -36,14 +38,13 @@ _QUERY_INTERVAL_MS: Final = 1_000
 _RECONNECT_INTERVAL_MS: Final = 5_000  # between re-INVITEs that need a new connection
 _PENDING_OFFER_WAIT_MS: Final = 2_000  # then the parties decide whether there is glare
 _REINVITE_TIMEOUT_MS: Final = 35_000
-_GLARE_BACKOFF_MS: Final = (2_100, 500)  # by `Party.is_caller` of the recipient (RFC 3261 §14.1)
+_GLARE_BACKOFF_MS: Final = (round(GLARE_BACKOFF_S * 1_000), 500)  # to a callee and to a caller (RFC 3261 §14.1)
 _RETRY_DELAYS_MS: Final = (1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)  # the last one is repeated
-_MAX_GLARE_RETRIES: Final = 5
 _MAX_OFFERS: Final = 4  # per attempt, if the parties keep changing their answers
 
 
 class MoveRun:
-    """One worker's work on a conversation. Each call of `resume` ends in the scheduler's `pause` or `finish`."""
+    """One worker's work on a conversation. Each call of `resume` ends with the run paused, queued or finished."""
 
     conversation: Conversation  # as of the last `_reload`
 
@@ -93,11 +94,16 @@ class MoveRun:
         if not self._reload():
             return
         is_decided = self._move.cause == SESSION_LOST or self._move.moved_parties
-        if is_decided or (self._move.cause and (self._has_turn or self._worker.wall_ms < self._query_at_ms)):
+        has_urgent_turn = self._has_turn and self._move.cause != BY_COMMAND
+        if is_decided or (self._move.cause and (has_urgent_turn or self._worker.wall_ms < self._query_at_ms)):
             self._attempt_when_ready()
         else:
             self._query_at_ms = self._worker.wall_ms + _QUERY_INTERVAL_MS
             self._query(0)
+
+    def on_turn_granted(self) -> None:
+        """Allow a commanded move to start. The moves before it have just queried the relay."""
+        self._has_turn, self._since_ms = True, max(self._since_ms, self._worker.wall_ms - _QUERY_INTERVAL_MS)
 
     def _query(self, index: int) -> None:
         """Ask the relay of each session from `index` on whether it still has that session."""
@@ -127,6 +133,8 @@ class MoveRun:
             self._worker.counters.add(MEDIA_MOVES_STARTED, 0 if move.cause else len(self.conversation.calls))
             if move.cause in (b"", BY_COMMAND):
                 move.since_ms, move.source = self._since_ms, relay_name.encode()
+                self._has_turn = False
+                self._scheduler.on_relay_failure()
             move.cause, move.retry_at_ms, move.deadline_ms = cause, 0, 0
             if self._store():
                 self._attempt_when_ready()
@@ -167,11 +175,20 @@ class MoveRun:
         elif not self._is_ready():
             self._has_turn = False
             self._scheduler.pause(self, _POLL_MS)
-        elif not self._has_turn and (wait_ms := self._scheduler.reserve_turn(conversation, move.cause == BY_COMMAND)):
-            self._has_turn = True
-            self._scheduler.pause(self, wait_ms)
         else:
-            self._start_attempt()
+            self._attempt_in_turn()
+
+    def _attempt_in_turn(self) -> None:
+        scheduler = self._scheduler
+        if self._move.cause == BY_COMMAND and not self.conversation.is_emergency:
+            if scheduler.has_reserved_turns() or not (self._has_turn or scheduler.take_commanded_turn()):
+                scheduler.queue_commanded_move(self)
+                return
+        elif not self._has_turn and (wait_ms := scheduler.reserve_turn(self.conversation)):
+            self._has_turn = True
+            scheduler.pause(self, wait_ms)
+            return
+        self._start_attempt()
 
     def _is_ready(self) -> bool:
         """Return False while a party is disconnected or renegotiating, or no relay is up."""
@@ -285,7 +302,7 @@ class MoveRun:
     def _on_offer_failed(self, index: int, offer: MoveOffer) -> None:
         """Plan the next attempt. Meanwhile both parties use the old sessions, if those may still work."""
         move, party = self._move, offer.recipient
-        is_glare = offer.status in GLARE_STATUSES and move.failures < _MAX_GLARE_RETRIES
+        is_glare = offer.status in GLARE_STATUSES and move.failures < MAX_GLARE_RETRIES
         is_temporary = is_glare or (offer.status == NOT_DELIVERED and self._is_disconnected(party))
         delay_ms = _GLARE_BACKOFF_MS[party.is_caller] if is_glare else 0
         if not is_temporary:

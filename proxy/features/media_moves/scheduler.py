@@ -22,7 +22,7 @@ _MAX_PENDING_RELAY_COMMANDS: Final = 16  # beyond that, only one step is taken p
 # Their responses queue up in front of new calls. A run that waits longer for a slow party no longer counts.
 _MAX_ACTIVE_RUNS: Final = 24
 _ACTIVE_FOR_S: Final = 0.25
-_PLANNED_MOVES_PER_S: Final = 50  # these calls still have audio, and any queue between their re-INVITEs interrupts it
+_COMMANDED_MOVES_PER_S: Final = 50  # these calls still have audio, and any queue between their re-INVITEs interrupts it
 MAX_MOVES_PER_WORKER: Final = 20_000
 _STALLED_AFTER_S: Final = 200.0  # longer than the re-INVITEs of one attempt can take
 
@@ -56,13 +56,19 @@ class MoveScheduler(TimerOwner):
         self._queue: list[tuple[float, bytes]] = []  # a heap of due times and keys
         self._resumed_at: dict[bytes, float] = {}  # of the runs that await a response
         self._repeated_requests: dict[bytes, bytes] = {}  # those that arrived during a run
-        self._next_turn_by_gateway: dict[bytes, float] = {}
+        self._next_turn_by_gateway: dict[bytes, float] = {}  # for moves after a failure
+        # the commanded moves that await their turn, oldest first, each with the `_failure_count` at its arrival
+        self._commanded: dict[bytes, int] = {}
+        self._next_commanded_turn = 0.0
+        self._failure_count = 0
         self._is_timer_running = False
 
     def on_check_request(self, message: bytes) -> None:
         """Check a conversation's relays, and move it if necessary."""
         is_emergency, since_ms, key = message.split(b" ", 2)
         now = self._worker.now
+        if self._commanded.get(key, self._failure_count) < self._failure_count:  # its relay may have failed too
+            del self._commanded[key], self._runs[key]
         if key in self._runs and now < self._resumed_at.get(key, now) + _STALLED_AFTER_S:
             self._repeated_requests[key] = message
         elif len(self._runs) >= MAX_MOVES_PER_WORKER and is_emergency == b"0":
@@ -87,18 +93,50 @@ class MoveScheduler(TimerOwner):
         if message := self._repeated_requests.pop(run.key, b""):
             self.on_check_request(message)
 
-    def reserve_turn(self, conversation: Conversation, is_planned: bool) -> int:
-        """Return the milliseconds until a conversation's gateways may be re-INVITEd."""
+    def reserve_turn(self, conversation: Conversation) -> int:
+        """Return the milliseconds until a move after a failure may re-INVITE its gateways."""
         now, turns = self._worker.now, self._next_turn_by_gateway
         hosts = [host_of(party.address) for party in conversation.parties if party.is_gateway()]
-        rate = self.settings.rate_per_gateway
-        if is_planned:
-            hosts, rate = [*hosts, b"planned"], min(rate, _PLANNED_MOVES_PER_S)
         if conversation.is_emergency or not hosts:
             return 0
         turn = max(now, *(turns.get(host, now) for host in hosts))
-        turns.update(dict.fromkeys(hosts, turn + self._count_workers() / rate))
+        turns.update(dict.fromkeys(hosts, turn + self._count_workers() / self.settings.rate_per_gateway))
         return int((turn - now) * 1_000)
+
+    def has_reserved_turns(self) -> bool:
+        """Return True while moves after a failure use up a gateway's rate."""
+        return any(turn > self._worker.now for turn in self._next_turn_by_gateway.values())
+
+    def take_commanded_turn(self) -> bool:
+        """Return True if a commanded move may start without queueing."""
+        return not self._commanded and self._use_commanded_rate(self._worker.now)
+
+    def queue_commanded_move(self, run: MoveRun) -> None:
+        """Pause a commanded move until its turn. It reserves nothing, so moves after a failure overtake it."""
+        if self._runs.get(run.key) is run:
+            self._resumed_at.pop(run.key, None)
+            self._commanded[run.key] = self._failure_count
+            self._start_timer()
+
+    def on_relay_failure(self) -> None:
+        """Let each waiting commanded move query its relay at the next check request."""
+        self._failure_count += 1
+
+    def _grant_commanded_turn(self, now: float) -> None:
+        has_backlog = bool(self._queue) and self._queue[0][0] < now - _ACTIVE_FOR_S
+        if self._commanded and not has_backlog and self._use_commanded_rate(now):
+            key = next(iter(self._commanded))
+            del self._commanded[key]
+            self._runs[key].on_turn_granted()
+            heappush(self._queue, (now, key))
+
+    def _use_commanded_rate(self, now: float) -> bool:
+        """Count one commanded move against its rate. Return False if it is too early for one."""
+        if now < self._next_commanded_turn:
+            return False
+        interval_s = self._count_workers() / min(self.settings.rate_per_gateway, _COMMANDED_MOVES_PER_S)
+        self._next_commanded_turn = max(self._next_commanded_turn, now - _TICK_S) + interval_s
+        return True
 
     def _enqueue(self, due_at: float, key: bytes) -> None:
         self._resumed_at.pop(key, None)
@@ -106,13 +144,14 @@ class MoveScheduler(TimerOwner):
         self._start_timer()
 
     def _start_timer(self) -> None:
-        if self._queue and not self._is_timer_running:
+        if (self._queue or self._commanded) and not self._is_timer_running:
             self._is_timer_running = True
             self._worker.transaction_layer.timers.start(self._worker.now, _TICK_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Resume the runs that are due, as far as the relays keep up."""
         self._is_timer_running = False
+        self._grant_commanded_turn(now)
         try:
             for _ in range(_STEPS_PER_TICK):
                 if not self._queue or self._queue[0][0] > now or self._is_saturated(now):

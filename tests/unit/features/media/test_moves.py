@@ -10,9 +10,11 @@ import pytest
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.ended_call import build_call_history_entry
+from proxy.dialog.layout import FLAG_CALLER_IS_GATEWAY
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
@@ -286,3 +288,51 @@ def test_new_party_before_each_message_of_a_move(tmp_path, relay, reason, is_par
         office.before_delivery = lambda: next(messages) == position and join()  # noqa: B023
         office.wait(8)
         office.assert_connected(alice, carol.call)
+
+
+def connect_many(office, has_gateway=True):
+    """Connect eight calls from one host, with a `move_rate` of 1."""
+
+    def put_gateway(call):
+        call.flags |= FLAG_CALLER_IS_GATEWAY * has_gateway
+        return True
+
+    office.moves.settings = office.moves.settings._replace(rate_per_gateway=1)
+    alice, _ = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    for _ in range(8):
+        alice.dial("bob")
+    assert all(call.update(put_gateway) for call in office.dialogs())
+
+
+def list_moved(office):
+    return {call.key for call in office.dialogs() if call.media_summary}
+
+
+@pytest.mark.parametrize("reason", ["restart", "command"])
+def test_gateway_gets_moves_at_the_configured_rate(office, reason):
+    connect_many(office), office.start_move(reason)
+    for moved in range(1, 9):
+        office.wait(1)
+        assert len(list_moved(office)) == moved
+
+
+def test_moves_after_a_failure_overtake_commanded_ones(office):
+    connect_many(office)
+    calls = office.dialogs()
+    for call in calls[:5]:
+        request_move(call, MediaMove(BY_COMMAND, 0, load_media_session(call).relay_name.encode()))
+    office.wait(1), office.run(0.1)
+    for call in calls[5:]:
+        office.media.discard_session(call, load_media_session(call))
+    office.wait(4)
+    assert {call.key for call in calls[5:]} <= list_moved(office)
+    assert len(list_moved(office)) <= 5
+    office.wait(6)
+    assert len(list_moved(office)) == 8
+
+
+def test_waiting_commanded_moves_become_urgent_when_their_relay_fails(office):
+    connect_many(office, has_gateway=False), office.start_move("command"), office.wait(1)
+    assert len(list_moved(office)) == 1
+    office.restart_relay(), office.wait(3)
+    assert len(list_moved(office)) == 8
