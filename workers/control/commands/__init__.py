@@ -263,8 +263,9 @@ def command_help(subject: str = "") -> dict[str, str]:
         return statistic_descriptions()
     methods = {
         name: method
-        for group in (CommandRegistry, *COMMAND_GROUPS, MediaCommands)
-        for name, method in vars(group).items()
+        for group in (CommandRegistry, *COMMAND_GROUPS)
+        for base in reversed(group.__mro__)
+        for name, method in vars(base).items()
         if getattr(method, "is_command", False)
     }
     if not subject:
