@@ -9,7 +9,8 @@ A call counts as silent while either party receives no RTP. Each combination of 
 Faults: power (the active node and its relay), restart (of the only relay), crash (of one of two relays), cut (the
 control link to one of two relays), cut-only (to the only relay) and command (rtpengine_move).
 
-Exit status: 1 if a call stays silent, fails or has a wrong CDR, 77 if namespaces are not permitted.
+Exit status: 1 if a call fails, has a wrong CDR or is silent for too long, 77 if namespaces are not permitted. The limit
+is 3 s for up to 200 calls over UDP, and 10 s for more calls or another transport.
 """
 
 from __future__ import annotations
@@ -137,6 +138,10 @@ class _Trial:
         self.violations += [audit.Violation(f"no two-way audio {when} the fault", call) for call in silent]
 
 
+def _silence_limit_s(calls: int, transport: str) -> float:
+    return 3.0 if calls <= 200 and transport == "udp" else 10.0
+
+
 def _run_trial(args: argparse.Namespace, directory: Path, fault: str, transport: str) -> LoadTestJsonReport:
     (relays, inject), interval_s = _FAULTS[fault], max(0.02, 2 * args.calls / args.packets)
     with (
@@ -145,7 +150,7 @@ def _run_trial(args: argparse.Namespace, directory: Path, fault: str, transport:
     ):
         trial = _Trial(pair, parties)
         trial.establish_calls(args.calls, relays == "shared")
-        figures = trial.measure(inject)
+        figures = trial.measure(inject) | {"silence_limit_s": _silence_limit_s(args.calls, transport)}
         figures |= trial.end_calls()
     parties.print_traces(trial.violations[:3])
     return {"calls": args.calls, "packet_interval_s": interval_s, **figures, "violations": len(trial.violations)}
@@ -158,7 +163,9 @@ def _run_trials(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJson
         row = report[f"{fault} {transport}"] = _run_trial(args, directory, fault, transport)
         print(fault, transport, row, file=sys.stderr, flush=True)
         gc.collect()
-    return report, not any(row["violations"] for row in report.values())
+    return report, not any(
+        row["violations"] or row["longest_silence_s"] > row["silence_limit_s"] for row in report.values()
+    )
 
 
 if __name__ == "__main__":
