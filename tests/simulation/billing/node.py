@@ -18,6 +18,7 @@ from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, SUBSCRIBE
 from proxy.core.next_hop.locate import NextHop, NextHopResult, build_next_hop_addresses_without_dns
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET
+from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.little_endian import get_u32
 from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_listeners
@@ -109,6 +110,7 @@ class Node(FakeWorker):
         enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB, EVE), PASSWORD)), config, directory)
         FakeGateways(self, describe_gateway_sets(sites), {})
         self.sweep = _Sweep(self)
+        CallSetupFailover(self.core, pid=len(self.proxy_cores)).resume_orphaned_calls()
 
     def resolve(self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]) -> None:
         hop = NextHop(host, port, transport)

@@ -70,6 +70,7 @@ class OperatedSimulation(Simulation):
         action()
         SteadyClock(self.node.dialog_table).start(*self._read_clocks())
         self.node.restart()
+        self.network.flush()
         self._handle_cdrs(2)
 
     def _resize(self) -> None:

@@ -16,3 +16,7 @@ def test_ledger_agrees_with_acc_after_the_operators_actions(tmp_path, seed, feat
 @pytest.mark.parametrize("seed", [14, 43, 53, 203, 213])
 def test_answer_retransmitted_after_a_restart_gives_no_second_cdr(tmp_path, seed):
     assert OperatedSimulation(Scenario.from_seed(seed), tmp_path).run() == []
+
+
+def test_transfer_resumed_after_a_restart_keeps_the_branch_to_voicemail(tmp_path):
+    assert OperatedSimulation(Scenario.from_seed(140276), tmp_path).run() == []
