@@ -18,7 +18,7 @@ import orjson
 
 from proxy.dialog.duplicate_cdrs import CdrFields, call_key_of_cdr, rank_duplicate_cdr
 from proxy.errors import SipherdError
-from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, PROBLEM_NON_CDR_TEXT, CdrReader, UnreadableCdrLine
+from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, CdrReader, UnreadableCdrLine
 from workers.system.terminal_json import terminal_safe_json
 
 _MAX_PROBLEMS_SHOWN: Final = 20  # per file
@@ -48,7 +48,6 @@ class CdrMerger:
         self._diagnostics_stream = messages
         self._input_cdr_count = 0
         self._problem_count = 0  # in the current file
-        self._has_non_cdr_text = False
         self.has_read_all_cdrs = True  # False if a CDR may have been skipped
 
     def merge(self, files: list[str]) -> Iterator[bytes]:
@@ -74,7 +73,7 @@ class CdrMerger:
         print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
 
     def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
-        self._problem_count, self._has_non_cdr_text, cdrs_read_before = (0, False, self._input_cdr_count)
+        self._problem_count = 0
         report = partial(self._report_problem, name)
         try:
             with open(os.dup(0) if name == _STANDARD_INPUT else name, "rb") as file:
@@ -89,12 +88,9 @@ class CdrMerger:
                     yield (call_key_of_cdr(cdr), rank_duplicate_cdr(cdr), float(cdr.get("end") or 0), line)
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
-        if self._input_cdr_count == cdrs_read_before and self._has_non_cdr_text:
-            report(UnreadableCdrLine(0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA))
 
     def _report_problem(self, name: str, problem: UnreadableCdrLine) -> None:
         self.has_read_all_cdrs &= problem.kind != PROBLEM_DAMAGED_DATA
-        self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
         self._problem_count += 1
         location = f"{name}:{problem.line}" if problem.line else name
         if self._problem_count <= _MAX_PROBLEMS_SHOWN:

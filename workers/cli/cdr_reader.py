@@ -56,6 +56,23 @@ def _is_json(text: str) -> bool:
     return True
 
 
+def _describe_non_cdr(text: str) -> str:
+    """Return the reason why a text does not start with a CDR."""
+    try:
+        value, _ = _JSON_DECODER.raw_decode(text)
+    except json.JSONDecodeError as error:
+        return f"invalid JSON at character {error.pos + 1}"
+    except ValueError:
+        return "a number is NaN, infinite or too long"
+    except RecursionError:
+        return "nested too deeply"
+    if not isinstance(value, dict) or "did" not in value:
+        return "no JSON object with the field did"
+    if is_cdr(value | {"inferred": []}):
+        return "the field inferred is not a list"
+    return "the field end is not a Unix time in seconds, without quotes"
+
+
 class CdrReader:
     """Yields the CDRs of one file, and reports whatever else it contains."""
 
@@ -68,6 +85,7 @@ class CdrReader:
         self._read_position = 0
         self._line_number_at_buffer_start = 1  # line number at which `_buffered_text` starts
         self._is_at_end_of_file = False
+        self._has_cdrs = False
 
     @property
     def line_number(self) -> int:
@@ -104,8 +122,11 @@ class CdrReader:
             # The server writes that CDR again, and removes the line unless the file was rotated.
             self._report_problem(UnreadableCdrLine(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE))
         elif '"' in text or "{" in text:
-            reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
+            reason = _describe_non_cdr(text)
             self._report_problem(UnreadableCdrLine(line, f"not a CDR ({reason}): {excerpt}", PROBLEM_DAMAGED_DATA))
+        elif is_last and not self._has_cdrs:
+            message = "no CDR found; each CDR must be a JSON object"
+            self._report_problem(UnreadableCdrLine(line, message, PROBLEM_DAMAGED_DATA))
         else:
             self._report_problem(UnreadableCdrLine(line, f"text skipped: {excerpt}", PROBLEM_NON_CDR_TEXT))
 
@@ -117,7 +138,7 @@ class CdrReader:
             return None
         if not is_cdr(value):
             return None
-        self._read_position = end
+        self._read_position, self._has_cdrs = end, True
         return dict(value)
 
     def _skip_separators(self) -> bool:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from proxy.errors import SipherdError
-from workers.cli.cdr_reader import PROBLEM_TRUNCATED_LINE, CdrReader, UnreadableCdrLine
+from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, CdrReader, UnreadableCdrLine
 from workers.explain.calls import Call, build_call_from_cdr
 from workers.explain.differences import CallGroups, find_difference
 from workers.explain.sandbox import Sandbox
@@ -55,7 +55,7 @@ class Replay:
             yield
 
     def _on_unreadable_line(self, name: str, problem: UnreadableCdrLine) -> None:
-        self._unreadable += problem.kind != PROBLEM_TRUNCATED_LINE  # the server may be writing that line
+        self._unreadable += problem.kind == PROBLEM_DAMAGED_DATA
         if len(self._problems) < _MAX_LISTED_PROBLEMS:
             self._problems.append(f"{name}:{problem.line}: {problem.text}")
 
@@ -123,5 +123,5 @@ def format_replay_report(report: Mapping[str, Any]) -> Iterator[str]:
     if report["transfers"]:
         yield f"Not replayed: {_count_calls(report['transfers'])} that the server placed in a transfer."
     if report["unlike_cdr"]:
-        yield f"Even the running policy now routes {_count_calls(report['unlike_cdr'])} otherwise than the CDR says."
+        yield f"Even the running policy now routes {_count_calls(report['unlike_cdr'])} differently from the CDR."
     yield from report["not_reproduced"]

@@ -214,6 +214,15 @@ def test_broken_cdrs_are_named_and_the_others_replayed(explain, cdrs, tmp_path):
     assert [problem.split(":")[1] for problem in report["problems"]] == list("123456")
 
 
+def test_text_around_cdrs_passes_but_a_file_of_only_text_does_not(explain, cdrs, tmp_path):
+    titled = write(tmp_path / "cdr", f"// December\n```\n{cdrs}```\n")
+    status, report = explain("--replay", titled, "--json")
+    assert (status, report["same"], len(report["problems"])) == (0, 6, 2)
+    status, text = explain("--replay", titled, write(tmp_path / "cdr.csv", "did,caller\n1,alice\n"))
+    assert status == 1
+    assert "cdr.csv:1: no CDR found; each CDR must be a JSON object." in text
+
+
 def test_replay_of_nothing_does_not_pass(explain, tmp_path):
     status, text = explain("--replay", write(tmp_path / "cdr", ""))
     assert (status, text.splitlines()[0]) == (1, "No call was found to replay.")

@@ -97,15 +97,18 @@ def test_file_is_read_however_it_was_saved(merge, content):
         (PLAIN[:-9], 0, 8, "f0:9: incomplete last line skipped."),
         (PLAIN[:-2], 0, 8, "f0:9: incomplete last line skipped."),
         (b"December\n" + PLAIN, 0, 9, "f0:1: text skipped: 'December'."),
-        (PLAIN[:30] + PLAIN, 1, 9, "f0:1: not a CDR (invalid JSON): "),
-        (PLAIN + lines(cdr(end="soon")), 1, 9, "f0:10: not a CDR (no did, or an end that"),
-        (PLAIN + lines(cdr(start=float("nan"))), 1, 9, "f0:10: not a CDR (invalid JSON)"),
+        (PLAIN[:30] + PLAIN, 1, 9, "f0:1: not a CDR (invalid JSON at character "),
+        (PLAIN + lines(cdr(end="soon")), 1, 9, "f0:10: not a CDR (the field end is not a Unix time"),
+        (PLAIN + b'{"did": "1", "inferred": "end"}\n', 1, 9, "f0:10: not a CDR (the field inferred is not a list)"),
+        (PLAIN + b'{"end": 70}\n', 1, 9, "f0:10: not a CDR (no JSON object with the field did)"),
+        (PLAIN + b'{"did": x}\n', 1, 9, "f0:10: not a CDR (invalid JSON at character 9)"),
+        (PLAIN + lines(cdr(start=float("nan"))), 1, 9, "f0:10: not a CDR (a number is NaN"),
         (gzip.compress(PLAIN)[:-8], 1, 9, "f0:10: unreadable from here: "),
         (b"PK\3\4" + PLAIN, 1, 0, "f0:1: a ZIP file; unpack it first."),
-        (b"did;end\n1.7.1;70\n", 1, 0, "f0: no CDR found; each CDR must be a JSON object."),
+        (b"did;end\n1.7.1;70\n", 1, 0, "f0:1: no CDR found; each CDR must be a JSON object."),
         (PLAIN.decode().encode("cp1252"), 1, 0, "f0:9: not UTF-8; use --encoding."),
     ],
-    ids=range(10),
+    ids=range(13),
 )
 def test_damage_is_reported_and_the_rest_is_merged(merge, content, status, count, message):
     result = merge(content)
