@@ -24,7 +24,7 @@ JsonObject = dict[str, Any]
 ERROR_DESCRIPTIONS: Final = {
     400: "The body is not JSON.",
     401: "The token is missing or wrong.",
-    403: "The request has an Origin header.",
+    403: "The request has an Origin header, or a read-only account tries to write.",
     404: "The record does not exist.",
     409: "The request conflicts with other records or with the table's columns.",
     412: "The record exists, and the request has `If-None-Match: *`.",
