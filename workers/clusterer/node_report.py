@@ -1,4 +1,4 @@
-"""What a node tells its peers about itself, and the obstacles to a failover that follow from these reports."""
+"""The status report that a node sends to its peers, and the failover problems that such reports reveal."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class NodeReport(BaseModel):
 
 
 def find_report_problems(own_id: int, reports: Mapping[int, NodeReport]) -> Iterator[str]:
-    """Yield what the nodes' reports, which include this node's own, say against a failover."""
+    """Yield the failover problems in the nodes' reports, which include this node's own."""
     own = reports[own_id]
     reports = {node: report for node, report in sorted(reports.items()) if report.site == own.site}
     for node, report in reports.items():

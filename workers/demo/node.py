@@ -88,7 +88,7 @@ _MEDIA_CONFIG: Final = '\n[media]\nrtpengine = ["{network}.1:12223", "{network}.
 
 
 class PairSetup(NamedTuple):
-    """What both nodes have in common."""
+    """The settings that both nodes share."""
 
     directory: Path
     network: str  # the first three bytes of all addresses

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 
 class DemoResults(NamedTuple):
-    """What the phones observed, and the CDRs of both nodes."""
+    """The phones' measurements, and the CDRs of both nodes."""
 
     call_ids: list[str]  # of the calls that were established before the failure
     kept_calls: int

@@ -72,7 +72,7 @@ async def _open_socket(phone: Phone, host: str) -> asyncio.DatagramTransport:
 
 
 async def _wait_until(condition: Callable[[], object], timeout_s: float = _STEP_TIMEOUT_S) -> bool:
-    """Return True once the condition holds, or False after the timeout. A thread checks it, so the audio goes on."""
+    """Return True once the condition holds, or False after the timeout. A thread checks it, so RTP is not delayed."""
     deadline = time.monotonic() + timeout_s
     while not await asyncio.to_thread(condition):
         if time.monotonic() >= deadline:

@@ -34,7 +34,7 @@ class Call(NamedTuple):
     username: str = ""
     """The digest username; empty if the caller does not respond to a challenge."""
     unix_time: float | None = None
-    """What the policy's `now()` returns; None for the present."""
+    """The result of the policy's `now()`; None for the present."""
     headers: tuple[str, ...] = ()
     listener: int = 0
     reuses_challenge: bool = False

@@ -54,7 +54,7 @@ class PolicyLine(NamedTuple):
 
 @dataclass
 class Outcome:
-    """What the server would do with a call."""
+    """The result of routing one simulated call."""
 
     attempts: list[Attempt] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)

@@ -30,7 +30,7 @@ _DATABASE_LISTS: Final = ("domain_and_address_rows", "dialplan_rows")
 
 
 class GatewayState(NamedTuple):
-    """What routing reads from the row of a gateway or media relay, besides whether it is disabled."""
+    """The state of a gateway or media relay that affects routing, except whether it is disabled."""
 
     call_limit_override: int = 0
     is_down: int = 0

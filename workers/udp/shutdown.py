@@ -1,4 +1,4 @@
-"""What a worker does with new requests when its server or one of its listeners shuts down."""
+"""Rejects or drops new requests while the server or one of its listeners shuts down."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], Non
 }
 _MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 _PACKET_INTERVAL_S: Final = 0.1
-_MEDIA_RECOVERY_S: Final = 5.0  # includes one repetition of a re-INVITE after glare
+_MEDIA_RECOVERY_S: Final = 5.0  # includes one retry of a re-INVITE after glare
 _CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
 _PHONE_NUMBERS_PER_CALL: Final = 3
 # added to a call's planned duration, to estimate the number of users

@@ -79,7 +79,7 @@ class AnchoringPair(ActiveStandbyPair):
         self._helpers.close()
 
     def enable_second_relay(self, is_enabled: bool) -> None:
-        """Let the standby's relay take calls, or not."""
+        """Enable or disable the standby's relay for new calls."""
         self.active_node.ctl("rtpengine_enable", url=f"udp:{self.standby_node.relay.address}", enable=int(is_enabled))
         time.sleep(1.5)
 

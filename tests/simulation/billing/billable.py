@@ -6,7 +6,7 @@ The CDR must say what the carrier bills. Only these events move its answer or it
     The carrier's 2xx or BYE is delayed     have the time of its arrival
     The carrier rejects a BYE               end at that BYE, although the carrier bills until the next one
     A BYE is forged, or crosses the 2xx     end at that BYE, up to 3.5 s before the server sends its own
-    The carrier ends the leg unnoticed      end at its last sign of life (rule R32), at the other party's BYE,
+    The carrier ends the leg unnoticed      end at its last activity (rule R32), at the other party's BYE,
                                             or at a BYE of the server that gets no 481
 """
 

@@ -33,7 +33,7 @@ class ProbeSchedule(Generic[Connection]):
         return not (self._is_scanning or self._waiting or any(self._retries.values()))
 
     def pop_due(self, now: float, is_congested: bool) -> list[Connection]:
-        """Return the connections to probe now. While the listeners are congested, these are only repetitions."""
+        """Return the connections to probe now. While the listeners are congested, only those probed before."""
         self._credit = self._credit % 1 + self._rate * min(now - self._last_tick_at, _MAX_BURST_S)
         self._last_tick_at = now
         first = [] if is_congested else list(islice(self._read_connections(), int(self._credit)))
