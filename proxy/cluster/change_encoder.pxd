@@ -29,7 +29,7 @@ cdef class ChangeEncoder:
     cpdef begin_change_batch(self, long long backlog_position)
     cpdef int set_next_record_to_encode(self, unsigned int table_id, bytes key) except -1
     @cython.locals(codec=RecordCodec, static_fields_hash="unsigned long long", change_kind=int)
-    cpdef int add_record_if_changed(self, bytes encoded_record) except -1
+    cpdef int add_record_if_changed(self, bytes record_data) except -1
     cdef int _append_change(self, bytes body) except -1
     cpdef bytes finish_collecting_changes(self)
     cdef int _open_batch(self) except -1

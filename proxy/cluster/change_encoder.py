@@ -85,10 +85,10 @@ class ChangeEncoder:
         self.anti_entropy_digests.prefetch_record_hash_into_cpu_cache(self._current_key_hash)
         return 0
 
-    def add_record_if_changed(self, encoded_record: bytes | None) -> int:
+    def add_record_if_changed(self, record_data: bytes | None) -> int:
         """Add a record to the batch for the peers if its content has changed.
 
-        Call `set_next_record_to_encode` first to set the table and key. `encoded_record` is the
+        Call `set_next_record_to_encode` first to set the table and key. `record_data` is the
         record's current content, or None if the record no longer exists.
 
         The checksum by which nodes compare the record is always updated. Expiry is not replicated,
@@ -96,20 +96,20 @@ class ChangeEncoder:
         """
         codec = self._current_table_codec
         assert codec is not None
-        if encoded_record is None:
+        if record_data is None:
             self.anti_entropy_digests.update_record_hashes_by_key_hash(self._current_key_hash, 0, 0, 0)
             return 0
-        codec.compute_anti_entropy_checksums(encoded_record)
-        static_fields_hash = codec.hash_static_fields(encoded_record)
+        codec.compute_anti_entropy_checksums(record_data)
+        static_fields_hash = codec.hash_static_fields(record_data)
         change_kind = self.anti_entropy_digests.update_record_hashes_by_key_hash(
             self._current_key_hash, codec.live_data_fingerprint, codec.tombstone_fingerprint, static_fields_hash
         )
         if change_kind == _UPDATE_RESULT_DELTA_SUFFICES:
             # count it before the batch can be closed
             self._delta_record_count += self._current_table_id not in self.unreplicated_table_ids
-            self._append_change(codec.encode_delta(encoded_record, static_fields_hash))
+            self._append_change(codec.encode_delta(record_data, static_fields_hash))
         elif change_kind:
-            self._append_change(encoded_record)
+            self._append_change(record_data)
         return 0
 
     def _append_change(self, body: bytes) -> int:

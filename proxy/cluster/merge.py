@@ -36,11 +36,11 @@ def encode_tombstone(version: int, origin: int) -> bytes:
     return RECORD_HEADER_STRUCT.pack(version, origin, TOMBSTONE_FLAG, 0, 0)
 
 
-def strip_version_header(encoded_record: bytes) -> bytes | None:
+def strip_version_header(record_data: bytes) -> bytes | None:
     """Return the data of an encoded replicated record without its version header. Return None if
     the record is a deletion marker (tombstone).
     """
-    return None if encoded_record[10] & TOMBSTONE_FLAG else encoded_record[RECORD_HEADER_BYTES:]
+    return None if record_data[10] & TOMBSTONE_FLAG else record_data[RECORD_HEADER_BYTES:]
 
 
 class LastWriterWinsCodec(RecordCodec):
@@ -48,28 +48,28 @@ class LastWriterWinsCodec(RecordCodec):
     the one that was written last wins.
     """
 
-    def is_valid_body(self, encoded_record: bytes) -> bool:
+    def is_valid_body(self, record_data: bytes) -> bool:
         """Return True if an encoded replicated record has a complete header with a version and an
         origin node. A tombstone must also have no payload.
         """
-        if len(encoded_record) < RECORD_HEADER_BYTES:
+        if len(record_data) < RECORD_HEADER_BYTES:
             return False
-        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
-        return version > 0 and origin > 0 and (not flags & TOMBSTONE_FLAG or len(encoded_record) == RECORD_HEADER_BYTES)
+        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(record_data)
+        return version > 0 and origin > 0 and (not flags & TOMBSTONE_FLAG or len(record_data) == RECORD_HEADER_BYTES)
 
-    def highest_replication_version(self, encoded_record: bytes) -> int:
+    def highest_replication_version(self, record_data: bytes) -> int:
         """Return the version stamp in the header of a replicated record's body."""
-        version: int = RECORD_HEADER_STRUCT.unpack_from(encoded_record)[0]
+        version: int = RECORD_HEADER_STRUCT.unpack_from(record_data)[0]
         return version
 
-    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
+    def compute_anti_entropy_checksums(self, record_data: bytes) -> int:
         """Compute the fingerprint of a record body, which nodes use to compare their data.
 
         The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the body is a tombstone.
         """
-        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
-        fingerprint = compute_entry_checksum(crc32(encoded_record), version, origin)
+        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(record_data)
+        fingerprint = compute_entry_checksum(crc32(record_data), version, origin)
         self.live_data_fingerprint, self.tombstone_fingerprint = (
             (0, fingerprint) if flags & TOMBSTONE_FLAG else (fingerprint, 0)
         )
@@ -84,20 +84,20 @@ class LastWriterWinsCodec(RecordCodec):
         return remote if _merge_sort_key(remote) > _merge_sort_key(local) else local
 
     def copy_without_expired_entries(
-        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self, record_data: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return None if a replicated record can be deleted; otherwise return `encoded_record` unchanged.
+        """Return None if a replicated record can be deleted; otherwise return `record_data` unchanged.
 
         A tombstone can be deleted if its version is below `tombstone_cutoff`. Any other record can
         be deleted once it has expired. A record that another node wrote is kept for `grace_s` extra
         seconds.
         """
-        version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
+        version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(record_data)
         if flags & TOMBSTONE_FLAG:
-            return None if version < tombstone_cutoff else encoded_record
+            return None if version < tombstone_cutoff else record_data
         if expires and expires + (0 if origin == local_node_id else grace_s) <= now_s:
             return None
-        return encoded_record
+        return record_data
 
 
 def _merge_sort_key(body: bytes) -> tuple[int, int, int, bytes]:

@@ -97,13 +97,13 @@ cdef int _derive_state_from_legs(bytearray mutable_record) except -1
 cdef class DialogCodec(RecordCodec):
     cpdef bint is_valid_key(self, bytes key) except -1
     @cython.locals(flags="unsigned int")
-    cpdef bint is_valid_body(self, bytes encoded_record) except -1
-    cpdef unsigned long long highest_replication_version(self, bytes encoded_record) except? 0
+    cpdef bint is_valid_body(self, bytes record_data) except -1
+    cpdef unsigned long long highest_replication_version(self, bytes record_data) except? 0
     @cython.locals(checksum="unsigned long long", version="unsigned long long",
                    fingerprint="unsigned long long", has_ended=bint)
-    cpdef int compute_anti_entropy_checksums(self, bytes encoded_record) except -1
+    cpdef int compute_anti_entropy_checksums(self, bytes record_data) except -1
     cpdef bytes merge(self, bytes local, bytes remote)
     cpdef bytes copy_without_expired_entries(
-        self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,
+        self, bytes record_data, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

@@ -534,35 +534,35 @@ class DialogCodec(RecordCodec):
         """Return True if `key` is a valid dialog key (Call-ID and tag)."""
         return is_valid_dialog_key(key)
 
-    def is_valid_body(self, encoded_record: bytes) -> bool:
-        """Return True if `encoded_record` is a valid dialog record or a header-only tombstone."""
-        if not is_valid_dialog_record(encoded_record) or get_u64(encoded_record, REPLICATION_VERSION_OFFSET) == 0:
+    def is_valid_body(self, record_data: bytes) -> bool:
+        """Return True if `record_data` is a valid dialog record or a header-only tombstone."""
+        if not is_valid_dialog_record(record_data) or get_u64(record_data, REPLICATION_VERSION_OFFSET) == 0:
             return False
-        if get_u16(encoded_record, OWNER_NODE_OFFSET) == 0 or get_u16(encoded_record, DIALOG_ID_NODE_OFFSET) == 0:
+        if get_u16(record_data, OWNER_NODE_OFFSET) == 0 or get_u16(record_data, DIALOG_ID_NODE_OFFSET) == 0:
             return False
-        flags = get_u32(encoded_record, FLAGS_OFFSET)
+        flags = get_u32(record_data, FLAGS_OFFSET)
         if flags & FLAG_CDR_WRITTEN:
             return (
                 flags & FLAG_CDR_WRITE_STARTED != 0
-                and is_dialog_tombstone(encoded_record)
-                and len(encoded_record) == RECORD_HEADER_BYTES
+                and is_dialog_tombstone(record_data)
+                and len(record_data) == RECORD_HEADER_BYTES
             )
-        return flags & FLAG_CDR_WRITE_STARTED == 0 or encoded_record[STATE_OFFSET] == STATE_DELETED
+        return flags & FLAG_CDR_WRITE_STARTED == 0 or record_data[STATE_OFFSET] == STATE_DELETED
 
-    def highest_replication_version(self, encoded_record: bytes) -> int:
+    def highest_replication_version(self, record_data: bytes) -> int:
         """Return the replication version of an encoded dialog record."""
-        return get_u64(encoded_record, REPLICATION_VERSION_OFFSET)
+        return get_u64(record_data, REPLICATION_VERSION_OFFSET)
 
-    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
+    def compute_anti_entropy_checksums(self, record_data: bytes) -> int:
         """Compute the fingerprint of a dialog record, which nodes use to compare their data.
 
         The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the dialog has ended.
         """
-        checksum = crc32(encoded_record)
-        version = get_u64(encoded_record, REPLICATION_VERSION_OFFSET)
-        fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(encoded_record, OWNER_NODE_OFFSET) ^ checksum)
-        has_ended = encoded_record[STATE_OFFSET] == STATE_DELETED
+        checksum = crc32(record_data)
+        version = get_u64(record_data, REPLICATION_VERSION_OFFSET)
+        fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(record_data, OWNER_NODE_OFFSET) ^ checksum)
+        has_ended = record_data[STATE_OFFSET] == STATE_DELETED
         self.live_data_fingerprint = 0 if has_ended else fingerprint
         self.tombstone_fingerprint = fingerprint if has_ended else 0
         return 0
@@ -579,7 +579,7 @@ class DialogCodec(RecordCodec):
         return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(local, remote), remote)
 
     def copy_without_expired_entries(
-        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self, record_data: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return the dialog record unchanged, or None if it may be deleted.
 
@@ -588,7 +588,6 @@ class DialogCodec(RecordCodec):
         """
         return (
             None
-            if is_dialog_tombstone(encoded_record)
-            and get_u64(encoded_record, REPLICATION_VERSION_OFFSET) < tombstone_cutoff
-            else encoded_record
+            if is_dialog_tombstone(record_data) and get_u64(record_data, REPLICATION_VERSION_OFFSET) < tombstone_cutoff
+            else record_data
         )

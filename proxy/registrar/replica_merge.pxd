@@ -59,33 +59,33 @@ cdef bint _is_expired(bytes payload, Py_ssize_t offset, unsigned int local_node,
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, index=Py_ssize_t,
                version="unsigned long long")
-cdef bint _is_valid_delta(bytes encoded_record) except *
+cdef bint _is_valid_delta(bytes record_data) except *
 
 
 cdef class BindingsCodec(RecordCodec):
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, offset=Py_ssize_t, extensions_offset=Py_ssize_t
     )
-    cpdef bint is_valid_body(self, bytes encoded_record) except -1
+    cpdef bint is_valid_body(self, bytes record_data) except -1
     @cython.locals(p="const unsigned char *", index=Py_ssize_t, highest="unsigned long long",
                    version="unsigned long long")
-    cpdef unsigned long long highest_replication_version(self, bytes encoded_record) except? 0
+    cpdef unsigned long long highest_replication_version(self, bytes record_data) except? 0
     @cython.locals(index=Py_ssize_t, offset=Py_ssize_t, live_hash="unsigned long long",
                    tombstone_hash="unsigned long long")
-    cpdef int compute_anti_entropy_checksums(self, bytes encoded_record) except -1
+    cpdef int compute_anti_entropy_checksums(self, bytes record_data) except -1
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long hash_static_fields(self, bytes encoded_record) except? 0
+    cpdef unsigned long long hash_static_fields(self, bytes record_data) except? 0
     @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
                    q="unsigned char *")
-    cpdef bytes encode_delta(self, bytes encoded_record, unsigned long long static_fields_hash)
+    cpdef bytes encode_delta(self, bytes record_data, unsigned long long static_fields_hash)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", expanded=bytes)
-    cpdef bytes rebuild_record_from_delta(self, bytes encoded_record, bytes local_record)
+    cpdef bytes rebuild_record_from_delta(self, bytes record_data, bytes local_record)
     cpdef bytes merge(self, bytes local, bytes remote)
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, expired_count=Py_ssize_t, offset=Py_ssize_t,
         selected=list,
     )
     cpdef bytes copy_without_expired_entries(
-        self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,
+        self, bytes record_data, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

@@ -249,9 +249,9 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     return b"".join(pieces)
 
 
-def _is_valid_delta(encoded_record: bytes) -> bool:
-    p = encoded_record
-    size = len(encoded_record)
+def _is_valid_delta(record_data: bytes) -> bool:
+    p = record_data
+    size = len(record_data)
     if size < HEADER_BYTES + BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES or get_u32(p, 4) != size:
         return False
     if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES:
@@ -266,30 +266,30 @@ def _is_valid_delta(encoded_record: bytes) -> bool:
 class BindingsCodec(RecordCodec):
     """Codec that validates and merges location records for replication."""
 
-    def is_valid_body(self, encoded_record: bytes) -> bool:
-        """Return True if `encoded_record`, as received from a peer, is a well-formed location record.
+    def is_valid_body(self, record_data: bytes) -> bool:
+        """Return True if `record_data`, as received from a peer, is a well-formed location record.
 
         In a full record, each binding needs a version, an origin node, and a contact or reg-id. The
         short form that `encode_delta` builds for a registration refresh is accepted too.
         """
-        if len(encoded_record) > 0 and encoded_record[0] == FORMAT_VERSION_WITHOUT_STRINGS:
-            return _is_valid_delta(encoded_record)
-        count = binding_count(encoded_record)
+        if len(record_data) > 0 and record_data[0] == FORMAT_VERSION_WITHOUT_STRINGS:
+            return _is_valid_delta(record_data)
+        count = binding_count(record_data)
         for index in range(count):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if get_u64(encoded_record, offset) == 0 or get_u16(encoded_record, offset + ORIGIN_NODE_OFFSET) == 0:
+            if get_u64(record_data, offset) == 0 or get_u16(record_data, offset + ORIGIN_NODE_OFFSET) == 0:
                 return False
             if (
-                get_u32(encoded_record, offset + REG_ID_OFFSET) == 0
-                and get_u16(encoded_record, offset + STRING_LENGTHS_OFFSET) == 0
+                get_u32(record_data, offset + REG_ID_OFFSET) == 0
+                and get_u16(record_data, offset + STRING_LENGTHS_OFFSET) == 0
             ):
                 return False
-            extensions_offset = offset_of_binding_string(encoded_record, offset, BINDING_STRING_COUNT)
+            extensions_offset = offset_of_binding_string(record_data, offset, BINDING_STRING_COUNT)
             if (
                 validate_and_count_name_value_pairs(
-                    encoded_record,
+                    record_data,
                     extensions_offset,
-                    offset_after_binding_strings(encoded_record, offset),
+                    offset_after_binding_strings(record_data, offset),
                     0xFF,
                     0xFFFF,
                 )
@@ -298,17 +298,17 @@ class BindingsCodec(RecordCodec):
                 return False
         return count > 0
 
-    def highest_replication_version(self, encoded_record: bytes) -> int:
+    def highest_replication_version(self, record_data: bytes) -> int:
         """Return the highest version among the record's bindings."""
-        p = encoded_record
+        p = record_data
         highest = 0
         for index in range(p[1]):
-            version = get_u64(encoded_record, HEADER_BYTES + index * BINDING_HEADER_BYTES)
+            version = get_u64(record_data, HEADER_BYTES + index * BINDING_HEADER_BYTES)
             if version > highest:
                 highest = version
         return highest
 
-    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
+    def compute_anti_entropy_checksums(self, record_data: bytes) -> int:
         """Compute the checksums by which cluster nodes compare their copies of a location record.
 
         The checksum of the live bindings is stored in the attribute `live_data_fingerprint`, and
@@ -317,57 +317,57 @@ class BindingsCodec(RecordCodec):
         """
         live_hash = 0
         tombstone_hash = 0
-        for index in range(binding_count(encoded_record)):
+        for index in range(binding_count(record_data)):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if get_u16(encoded_record, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-                tombstone_hash = (tombstone_hash + _binding_fingerprint(encoded_record, offset)) & _U64_MASK
+            if get_u16(record_data, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
+                tombstone_hash = (tombstone_hash + _binding_fingerprint(record_data, offset)) & _U64_MASK
             else:
-                live_hash = (live_hash + _binding_fingerprint(encoded_record, offset)) & _U64_MASK
+                live_hash = (live_hash + _binding_fingerprint(record_data, offset)) & _U64_MASK
         self.live_data_fingerprint = live_hash
         self.tombstone_fingerprint = tombstone_hash
         return 0
 
-    def hash_static_fields(self, encoded_record: bytes) -> int:
+    def hash_static_fields(self, record_data: bytes) -> int:
         """Return a hash of the parts of a location record that a registration refresh leaves
         unchanged, such as Contact and Call-ID.
         """
-        p = encoded_record
-        return hash_64bit_words(encoded_record, HEADER_BYTES + p[1] * BINDING_HEADER_BYTES)
+        p = record_data
+        return hash_64bit_words(record_data, HEADER_BYTES + p[1] * BINDING_HEADER_BYTES)
 
-    def encode_delta(self, encoded_record: bytes, static_fields_hash: int) -> bytes:
+    def encode_delta(self, record_data: bytes, static_fields_hash: int) -> bytes:
         """Return a short form of a location record for replicating a registration refresh.
 
         The record's strings, which the peer already has, are replaced by their hash.
         """
-        p = encoded_record
+        p = record_data
         end = HEADER_BYTES + p[1] * BINDING_HEADER_BYTES
         draft = _scratch_record_builder
         draft.reset()
-        draft.add_slice(encoded_record, 0, end)
-        draft.add_slice(encoded_record, 0, _DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
+        draft.add_slice(record_data, 0, end)
+        draft.add_slice(record_data, 0, _DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
         q[0] = FORMAT_VERSION_WITHOUT_STRINGS
         put_u32(q, 4, end + _DELTA_RECORD_HASH_BYTES)
         put_u64(q, end, static_fields_hash)
         return draft.to_bytes()
 
-    def rebuild_record_from_delta(self, encoded_record: bytes, local_record: bytes | None) -> bytes | None:
+    def rebuild_record_from_delta(self, record_data: bytes, local_record: bytes | None) -> bytes | None:
         """Rebuild a full location record from a delta record that a peer has sent.
 
         A delta record replicates a registration refresh. It carries a hash in place of the
         bindings' strings. The strings are taken from the local record. Return None
         if the local strings do not match the hash. A full record is returned unchanged.
         """
-        if encoded_record[0] != FORMAT_VERSION_WITHOUT_STRINGS:
-            return encoded_record
-        end = len(encoded_record) - _DELTA_RECORD_HASH_BYTES
-        if local_record is None or binding_count(local_record) != encoded_record[1]:
+        if record_data[0] != FORMAT_VERSION_WITHOUT_STRINGS:
+            return record_data
+        end = len(record_data) - _DELTA_RECORD_HASH_BYTES
+        if local_record is None or binding_count(local_record) != record_data[1]:
             return None
-        if get_u64(encoded_record, end) != hash_64bit_words(local_record, end):
+        if get_u64(record_data, end) != hash_64bit_words(local_record, end):
             return None
         draft = _scratch_record_builder
         draft.reset()
-        draft.add_slice(encoded_record, 0, end)
+        draft.add_slice(record_data, 0, end)
         draft.add_slice(local_record, end, len(local_record))
         q = draft.buffer
         q[0] = FORMAT_VERSION
@@ -384,7 +384,7 @@ class BindingsCodec(RecordCodec):
         return _merge_location_records(local, remote)
 
     def copy_without_expired_entries(
-        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self, record_data: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a location record without its expired bindings; None if nothing is left.
 
@@ -392,11 +392,11 @@ class BindingsCodec(RecordCodec):
         node's ID. A binding that was registered on another node is kept for `grace_s` seconds after
         its expiry time, because that node's clock may differ from ours.
         """
-        count = binding_count(encoded_record)
+        count = binding_count(record_data)
         expired_count = 0
         for index in range(count):
             expired_count += _is_expired(
-                encoded_record,
+                record_data,
                 HEADER_BYTES + index * BINDING_HEADER_BYTES,
                 local_node_id,
                 now_s,
@@ -404,12 +404,12 @@ class BindingsCodec(RecordCodec):
                 tombstone_cutoff,
             )
         if expired_count == 0 and count > 0:
-            return encoded_record
+            return record_data
         selected: list[tuple[bytes, int]] = []
         for index in range(count):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if not _is_expired(encoded_record, offset, local_node_id, now_s, grace_s, tombstone_cutoff):
-                selected.append((encoded_record, offset))
+            if not _is_expired(record_data, offset, local_node_id, now_s, grace_s, tombstone_cutoff):
+                selected.append((record_data, offset))
         return _build_location_record(selected) if selected else None
 
 

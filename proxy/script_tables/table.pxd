@@ -30,6 +30,6 @@ cdef bint _commit_decoded_record(
     object counters,
 ) except -1
 cpdef bint write_record_evicting_if_full(
-    SharedHashTable table, bytes key, unsigned long long cas_token, bytes encoded_record,
+    SharedHashTable table, bytes key, unsigned long long cas_token, bytes record_data,
     object counters,
 ) except -1

@@ -222,7 +222,7 @@ def _validate_number(value: int) -> int:
 
 
 def write_record_evicting_if_full(
-    table: SharedKeyValueStore, key: bytes, cas_token: int, encoded_record: bytes | None, counters: Counters
+    table: SharedKeyValueStore, key: bytes, cas_token: int, record_data: bytes | None, counters: Counters
 ) -> bool:
     """Write or delete one record of a policy's key-value table (script table).
 
@@ -234,14 +234,12 @@ def write_record_evicting_if_full(
         table: The table in shared memory.
         key: The record's key.
         cas_token: The token returned when the record was read (see `SharedHashTable.commit`).
-        encoded_record: The encoded record, or None to delete it.
+        record_data: The encoded record, or None to delete it.
         counters: The statistics in which evictions are counted.
     """
-    if encoded_record is None:
+    if record_data is None:
         return table.commit(key, cas_token, None, 0, 0)
-    return _commit_decoded_record(
-        table, key, cas_token, decode_script_table_record(encoded_record), encoded_record, counters
-    )
+    return _commit_decoded_record(table, key, cas_token, decode_script_table_record(record_data), record_data, counters)
 
 
 def _commit_decoded_record(

@@ -106,7 +106,7 @@ def encode_database_sync_response(tables_hash: int, response: DatabaseSyncRespon
     return _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_RESPONSE, tables_hash) + _encode_json(document)
 
 
-def encoded_record_size(record: ProvisionedRecord) -> int:
+def provisioned_record_size(record: ProvisionedRecord) -> int:
     """Return the size in bytes that a provisioned record occupies in a replication response."""
     return len(_encode_json(tuple(record)))
 

@@ -6,16 +6,16 @@ cdef class RecordCodec:
     cdef public bint last_merge_mixed_local_and_peer
 
     cpdef bint is_valid_key(self, bytes key) except -1
-    cpdef bint is_valid_body(self, bytes encoded_record) except -1
-    cpdef unsigned long long highest_replication_version(self, bytes encoded_record) except? 0
-    cpdef int compute_anti_entropy_checksums(self, bytes encoded_record) except -1
-    cpdef tuple data_and_tombstone_checksums(self, bytes encoded_record)
-    cpdef unsigned long long hash_static_fields(self, bytes encoded_record) except? 0
-    cpdef bytes encode_delta(self, bytes encoded_record, unsigned long long static_fields_hash)
-    cpdef bytes rebuild_record_from_delta(self, bytes encoded_record, bytes local_record)
+    cpdef bint is_valid_body(self, bytes record_data) except -1
+    cpdef unsigned long long highest_replication_version(self, bytes record_data) except? 0
+    cpdef int compute_anti_entropy_checksums(self, bytes record_data) except -1
+    cpdef tuple data_and_tombstone_checksums(self, bytes record_data)
+    cpdef unsigned long long hash_static_fields(self, bytes record_data) except? 0
+    cpdef bytes encode_delta(self, bytes record_data, unsigned long long static_fields_hash)
+    cpdef bytes rebuild_record_from_delta(self, bytes record_data, bytes local_record)
     cpdef bytes merge(self, bytes local, bytes remote)
     cpdef bytes copy_without_expired_entries(
-        self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,
+        self, bytes record_data, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )
 

@@ -18,17 +18,17 @@ class RecordCodec:
         """Return True if `key` is a valid record key. Called for every record from a peer."""
         return len(key) > 0
 
-    def is_valid_body(self, encoded_record: bytes) -> bool:
-        """Return True if `encoded_record` is a valid record. Called first for every record from a peer."""
+    def is_valid_body(self, record_data: bytes) -> bool:
+        """Return True if `record_data` is a valid record. Called first for every record from a peer."""
         raise NotImplementedError
 
-    def highest_replication_version(self, encoded_record: bytes) -> int:
+    def highest_replication_version(self, record_data: bytes) -> int:
         """Return the highest replication version in an encoded record. A record can have several,
         for example one for each binding of an AoR.
         """
         raise NotImplementedError
 
-    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
+    def compute_anti_entropy_checksums(self, record_data: bytes) -> int:
         """Compute the two 64-bit hashes by which nodes compare their copies of a record.
 
         The hash of the record's live data is stored in `RecordCodec.live_data_fingerprint`, and
@@ -36,16 +36,16 @@ class RecordCodec:
         """
         raise NotImplementedError
 
-    def data_and_tombstone_checksums(self, encoded_record: bytes) -> tuple[int, int]:
+    def data_and_tombstone_checksums(self, record_data: bytes) -> tuple[int, int]:
         """Return the two hashes by which nodes compare their copies of a record.
 
         The first covers the record's live data and the second its tombstones (deletion markers).
         Each is 0 if the record has no such part.
         """
-        self.compute_anti_entropy_checksums(encoded_record)
+        self.compute_anti_entropy_checksums(record_data)
         return self.live_data_fingerprint, self.tombstone_fingerprint
 
-    def hash_static_fields(self, encoded_record: bytes) -> int:
+    def hash_static_fields(self, record_data: bytes) -> int:
         """Return a hash of a record's static part, the data that most changes leave untouched.
 
         Delta replication sends this hash in place of the static part. Return 0 if the record is
@@ -53,21 +53,21 @@ class RecordCodec:
         """
         return 0
 
-    def encode_delta(self, encoded_record: bytes, static_fields_hash: int) -> bytes:
+    def encode_delta(self, record_data: bytes, static_fields_hash: int) -> bytes:
         """Return a shortened form of a changed record, to reduce replication traffic.
 
         It omits the record's static part, the data that most changes leave untouched, and carries
         that part's hash instead. Only peers that already have the static part can use it.
         """
-        return encoded_record
+        return record_data
 
-    def rebuild_record_from_delta(self, encoded_record: bytes, local_record: bytes | None) -> bytes | None:
+    def rebuild_record_from_delta(self, record_data: bytes, local_record: bytes | None) -> bytes | None:
         """Rebuild a full record from a peer's delta record and the local record.
 
         A delta record omits the static part, the data that most changes leave untouched. Return
         None if the local static part differs from the peer's. A full record is returned unchanged.
         """
-        return encoded_record
+        return record_data
 
     def merge(self, local: bytes, remote: bytes) -> bytes:
         """Merge a peer's record `remote` into the local record `local` and return the result.
@@ -77,7 +77,7 @@ class RecordCodec:
         raise NotImplementedError
 
     def copy_without_expired_entries(
-        self, encoded_record: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self, record_data: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
         """Return a copy of a record without its expired entries, such as the expired bindings of an
         AoR. Return None if no entry is left.

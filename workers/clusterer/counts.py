@@ -13,10 +13,9 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.dialog.header import read_owner_node
-from proxy.dialog.layout import SHARING_TAG_INDEX
 from proxy.dialog.outage import Outage
 from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
-from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
+from proxy.dialog.record import is_record_well_formed, read_dialog_id
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.counters import LIMIT_COUNTS_FROM_PEERS_DROPPED
@@ -298,7 +297,7 @@ class ActiveCallCounter:
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 if self._is_after_outage and self._outage.is_unverified(DialogView(key, payload)):
                     return False
-                tag = read_dialog_string(payload, SHARING_TAG_INDEX)
+                tag = DialogView(key, payload).sharing_tag
                 return self._cluster_state.is_this_node_responsible_for_record(tag, read_owner_node(payload))
         return False
 

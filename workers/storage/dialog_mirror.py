@@ -93,19 +93,19 @@ class DialogSqlMirror(SqlMirror):
         self.started_at_ms = (started_at + 1) * 1_000
         self.startup_time_as_record_version = unix_time_to_record_version(started_at)
 
-    def compute_row_changes(self, key: bytes, encoded_record: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, record_data: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with a dialog record.
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
-        if encoded_record is None or not self._should_dialog_have_database_row(encoded_record):
+        if record_data is None or not self._should_dialog_have_database_row(record_data):
             return RowChanges([], versions, [], None) if versions else None
-        version = dialog_record_version(encoded_record)
+        version = dialog_record_version(record_data)
         if (
             version < self.record_version_at_last_shutdown
             and not versions
-            and read_state(encoded_record) in STATES_STORED_IN_DATABASE
+            and read_state(record_data) in STATES_STORED_IN_DATABASE
         ):
             self._drop_ended_dialog(key, version)
             return None
@@ -115,7 +115,7 @@ class DialogSqlMirror(SqlMirror):
         ):
             return None
         try:
-            record = decode_dialog_record(key, encoded_record)
+            record = decode_dialog_record(key, record_data)
             row = dialog_record_to_sql_row(record)
         except CorruptRecord as error:
             self.report_bad_record("row refused", key, error)

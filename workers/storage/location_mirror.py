@@ -133,19 +133,19 @@ class LocationSqlMirror(SqlMirror):
                 )
             self.queue_changed_keys(affected_keys)
 
-    def compute_row_changes(self, key: bytes, encoded_record: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, record_data: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with an AoR's record.
 
         Each binding that is not a tombstone has one row. Return None if nothing has to be written.
         """
         try:
-            stored = [] if encoded_record is None else decode_bindings(encoded_record)
+            stored = [] if record_data is None else decode_bindings(record_data)
             if self.record_version_at_last_shutdown and stored:
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
             return None
         known_rows, as_time = self.db_state_by_key.get(key), self.clock.to_datetime_string
-        digest = hash_static_binding_fields(encoded_record or b"")
+        digest = hash_static_binding_fields(record_data or b"")
         row_changes = compute_row_changes(
             key, known_rows, stored, as_time, self.matches_contacts_by_call_id, self.omitted_domain, digest
         )

@@ -153,7 +153,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
 
     # -- Implemented by subclasses ---------------------------------------------------------------
 
-    def compute_row_changes(self, key: bytes, encoded_record: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, record_data: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with an in-memory record.
 
         Return None if nothing has to be written.
@@ -261,9 +261,9 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
             self.add_row_changes_to_batch(batch, key, self.table.read_with_cas_token(key)[0])
         return batch
 
-    def add_row_changes_to_batch(self, batch: WriteBatch, key: bytes, encoded_record: bytes | None) -> None:
+    def add_row_changes_to_batch(self, batch: WriteBatch, key: bytes, record_data: bytes | None) -> None:
         """Add to `batch` the SQL upserts and deletes that bring the database up to date with one in-memory record."""
-        row_changes = self.compute_row_changes(key, encoded_record)
+        row_changes = self.compute_row_changes(key, record_data)
         if row_changes is not None:
             batch.rows_to_upsert += row_changes.rows_to_write
             for tombstone in row_changes.unwritten_tombstones:

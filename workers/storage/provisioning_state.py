@@ -33,7 +33,7 @@ from proxy.storage.row_messages import (
     SYNC_RESPONSE_TARGET_BYTES,
     DatabaseSyncResponse,
     ProvisionedRecord,
-    encoded_record_size,
+    provisioned_record_size,
 )
 from proxy.storage.statements import build_upsert_for_row_version
 from workers.runtime.logs import Log
@@ -328,7 +328,7 @@ class ProvisioningSyncState:
         if urgent_ids:
             read = partial(self._read_records, condition=_replication_state_columns.id.in_(urgent_ids))
             for urgent in self.read_only_database.run_in_transaction(read).values():
-                records += [record for record in urgent if encoded_record_size(record) <= _MAX_URGENT_RECORD_BYTES]
+                records += [record for record in urgent if provisioned_record_size(record) <= _MAX_URGENT_RECORD_BYTES]
         columns = {item: self.provisioned_tables_by_name[item].columns for item in {r.table for r in records}}
         return DatabaseSyncResponse(columns, records, next_bucket)
 
@@ -365,7 +365,7 @@ class ProvisioningSyncState:
                 if size >= SYNC_RESPONSE_TARGET_BYTES:
                     return records, bucket
                 for record in bucket_records[bucket]:
-                    if (length := encoded_record_size(record)) > _MAX_RECORD_BYTES:
+                    if (length := provisioned_record_size(record)) > _MAX_RECORD_BYTES:
                         reason = f"the rows of {record.key} are too large to replicate"
                         self._log_not_replicated(record.table, record_id_for_key(record.table, record.key), reason)
                         continue

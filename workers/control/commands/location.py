@@ -158,13 +158,13 @@ class LocationCommands(CommandGroup):
         return next(iter(config.node.domains), f"[{first_host}]" if ":" in first_host else first_host)
 
 
-def decode_bindings_without_tombstones(encoded_record: bytes) -> list[Binding] | None:
+def decode_bindings_without_tombstones(record_data: bytes) -> list[Binding] | None:
     """Return the bindings of an AoR's location record, without those marked as removed.
 
     Return None if all bindings are removed, and an empty list if the record is corrupt.
     """
     try:
-        return [binding for binding in decode_bindings(encoded_record) if not binding.flags & TOMBSTONE_FLAG] or None
+        return [binding for binding in decode_bindings(record_data) if not binding.flags & TOMBSTONE_FLAG] or None
     except CorruptRecord:
         return []
 
