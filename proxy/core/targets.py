@@ -40,8 +40,10 @@ from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 if cython.compiled:
     from cython.cimports.proxy.dialog.nat import host_of  # type: ignore[import-untyped]
+    from cython.cimports.proxy.dialog.party_location import read_nat_address  # type: ignore[import-untyped]
 else:
     from proxy.dialog.nat import host_of
+    from proxy.dialog.party_location import read_nat_address
 
 
 def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
@@ -89,7 +91,7 @@ def _set_nat_address(forwarding_state: ForwardingState, target: Target) -> None:
 
 
 def _lead_to_party(worker: WorkerContext, target: Target, party: Party) -> None:
-    nat_address, device = party.nat_address, find_moved_party(worker, party)
+    nat_address, device = read_nat_address(party), find_moved_party(worker, party)
     if (device is not None or nat_address) and is_same_user_host_and_port(party.contact, target.uri):
         target.received = nat_address
         _lead_to_device(target, device)

@@ -21,8 +21,10 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
 
 if cython.compiled:
+    from cython.cimports.proxy.dialog.party_location import read_nat_address, read_user_uri  # type: ignore[import-untyped]
     from cython.cimports.proxy.sip.grammar import contains_text  # type: ignore[import-untyped]
 else:
+    from proxy.dialog.party_location import read_nat_address, read_user_uri
     from proxy.sip.grammar import contains_text
 
 
@@ -42,9 +44,8 @@ def find_moved_party(worker: WorkerContext, party: Party) -> Binding | None:
     """Return the binding at a party's new address; None if the dialog record has its latest address."""
     if party.is_gateway():
         return None
-    account = party.dialog.get_optional_field(b"account" if party.is_caller else b"answered_by")
-    user_uri = b"sip:" + account if account else party.uri
-    record, nat_address = read_location_record(worker, user_uri), party.nat_address
+    user_uri = read_user_uri(party)
+    record, nat_address = read_location_record(worker, user_uri), read_nat_address(party)
     if not _may_have_moved(record, nat_address) or party.route_set:
         return None
     addresses = nat_address or contact_hostport(party.contact), party.address
