@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog import layout
-from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.cseq_shift import allocate_cseq, note_received_cseq
 from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
-from proxy.dialog.intervals import BYE_CONFIRMATION_TIMEOUT_S, DialogTimerSettings
+from proxy.dialog.intervals import BYE_CONFIRMATION_TIMEOUT_S, BYE_RECHECK_INTERVAL_S, DialogTimerSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.view import DialogView, Party
 from proxy.limits.bounds import MAX_CSEQ
@@ -18,6 +18,7 @@ from proxy.limits.bounds import MAX_CSEQ
 PING_END_REASONS: Final = (EndReason.PING_TIMEOUT, EndReason.REINVITE_PING_TIMEOUT)
 _RETRY_DELAYS_S: Final = (1, 2, 4, 8, 16)  # the last one is repeated
 _CSEQS_FOR_RETRIES: Final = 100
+_MAX_RECONNECT_WAIT_S: Final = 300  # the CDR waits too
 
 
 def pending_bye_flag(party: Party) -> int:
@@ -57,6 +58,19 @@ def mark_bye_pending(party: Party) -> bool:
     if party.is_gateway():
         party.dialog.flags |= layout.GATEWAY_BYE_PENDING_FLAGS
     return True
+
+
+def defer_undelivered_bye(phone: Party, cseq: int) -> bool:
+    """Mark a BYE as pending for a phone that the other party's BYE has not reached. Return False if none is needed."""
+    note_received_cseq(phone.other, cseq)
+    phone.dialog.flags |= layout.BYE_PENDING_FLAGS
+    return phone.is_confirmed and not phone.is_gateway() and mark_bye_pending(phone)
+
+
+def may_phone_reconnect(record: DialogView, now: int, intervals: DialogTimerSettings) -> bool:
+    """Return True while an ended call keeps a pending BYE for `[dialog] reconnect_grace`."""
+    wait_s = min(intervals.reconnect_grace_s + BYE_RECHECK_INTERVAL_S, _MAX_RECONNECT_WAIT_S)
+    return record.end_reason not in PING_END_REASONS and now < record.ended_ms // 1_000 + wait_s
 
 
 def _allocate_bye_cseq(party: Party, gap: int) -> None:

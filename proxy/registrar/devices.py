@@ -84,6 +84,15 @@ def is_other_device(binding: Binding, device: Binding | None) -> bool:
     return has_coexisted or MOVES_FIELD in binding.optional_fields
 
 
+def have_coexisted(record: bytes, old_address: bytes, new_address: bytes, time_ms: int) -> bool:
+    """Return True if another device was already at `new_address` while one still used `old_address`, at `time_ms`."""
+    bindings = list_bindings(record)
+    old, new = find_device(bindings, old_address, b""), find_device(bindings, new_address, b"")
+    if old is None or new is None or old.instance or old.call_id == new.call_id:
+        return False
+    return 0 < arrival_time_ms(new) // 1_000 < time_ms // 1_000
+
+
 def _find_latest_binding(bindings: list[Binding], device: Binding) -> Binding | None:
     """Return the binding that a device has registered last. Each of its outbound flows (RFC 5626) counts alone."""
     latest = None

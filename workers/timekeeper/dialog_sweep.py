@@ -17,6 +17,8 @@ import orjson
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import add_gateway_durations, awaits_media_statistics
+from proxy.dialog.layout import BYE_PENDING_FLAGS
+from proxy.dialog.pending_byes import may_phone_reconnect
 from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
@@ -78,6 +80,8 @@ class DialogExpirySweep(DialogSweep):
         """
         store = self._dialog_store
         is_removable = is_dialog_removable(dialog, store.wall, store.rules.ended_dialog_retention_s)
+        if is_removable and dialog.has_flag(BYE_PENDING_FLAGS):
+            is_removable = not may_phone_reconnect(dialog, store.wall, store.rules.timer_settings)
         if self._event_history_writer is not None and not awaits_media_statistics(dialog, store.wall):
             self._event_history_writer.record_ended_call(dialog, is_removable)
         if is_removable:

@@ -19,15 +19,16 @@ from proxy.core.next_hop.locate import (
     hop_address_if_ip_literal,
     next_hop,
 )
-from proxy.core.next_hop.moved_phones import find_moved_party
+from proxy.core.next_hop.moved_phones import find_moved_party, read_location_record
 from proxy.dialog.layout import FLAG_SPIRALLED
 from proxy.dialog.local_requests import in_dialog_destination_of
 from proxy.dialog.nat import host_of, is_private_address
+from proxy.dialog.reachability import read_address_time_ms
 from proxy.dialog.trunk import Trunk, find_trunk
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
-from proxy.registrar.devices import device_address
+from proxy.registrar.devices import device_address, have_coexisted
 from proxy.sip.address import (
     Address,
     address_with_transport,
@@ -89,7 +90,14 @@ class LegRoute:
         # In a spiral, the recorded destination is the proxy that sent the INVITE back.
         if not party.is_caller and party.dialog.has_flag(FLAG_SPIRALLED):
             return self.lead_to(aor)
-        return self.lead_to(aor, host_of(party.address), self._find_trunk_of(party) if party.is_gateway() else None)
+        stored_address = self.nat_address
+        self.lead_to(aor, host_of(party.address), self._find_trunk_of(party) if party.is_gateway() else None)
+        if self.closed_flow is not None and self.nat_address != stored_address:
+            record, used_at_ms = read_location_record(self.worker, aor), read_address_time_ms(party)
+            if have_coexisted(record, stored_address, self.nat_address, used_at_ms):  # rule R34
+                self.nat_address = stored_address
+                self.destination = in_dialog_destination_of(self.contact, self.route_set, stored_address)
+        return self
 
     def _find_trunk_of(self, gateway: Party) -> Trunk:
         trunk = gateway.stored_trunk()

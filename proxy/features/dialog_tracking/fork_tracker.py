@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 
-from proxy.core.branch import Branch, BranchEventHandler
+from proxy.core.branch import STATUS_FLOW_FAILED, Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
@@ -26,6 +26,7 @@ from proxy.dialog.layout import (
     LEG_FLAG_STORE_SDP,
 )
 from proxy.dialog.nat import sender_nat_address
+from proxy.dialog.pending_byes import defer_undelivered_bye
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
@@ -256,6 +257,8 @@ class ForkTracker(ForkObserver):
             end_dialog_with_final_response(dialog, fork)
             self._expect_late_answers(fork, dialog)
         elif forwarding.message.method == "BYE" and best_branch is not None:
+            if best_branch.response is None and best_branch.status == STATUS_FLOW_FAILED:
+                dialog.recipient().update_or_retry(defer_undelivered_bye, forwarding.message.cseq)
             status = 408 if best_branch.response is None else best_branch.status
             self.byes.on_forwarded_bye_result(forwarding, status, best_branch)
 

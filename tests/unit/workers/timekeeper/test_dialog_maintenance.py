@@ -16,7 +16,7 @@ import pytest
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.intervals import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.intervals import BYE_RECHECK_INTERVAL_S, MEDIA_RELEASE_TIMEOUT_S, DialogTimerSettings
 from proxy.dialog.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
@@ -247,7 +247,10 @@ def test_due_call_is_handed_to_its_worker(node):
 
 @pytest.mark.parametrize(
     ("flag", "timeout_s"),
-    [(BYE_PENDING_FLAGS, BYE_RESPONSE_TIMEOUT_S), (FLAG_USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S)],
+    [
+        (BYE_PENDING_FLAGS, DialogTimerSettings().reconnect_grace_s + BYE_RECHECK_INTERVAL_S),
+        (FLAG_USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S),
+    ],
 )
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)
