@@ -16,6 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.caller_id.claims import InDialogScreening
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.leg_guard import LegGuard
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.policy_tools.ratelimit import Ratelimit
@@ -64,6 +65,8 @@ def install_reloadable_features(worker: WorkerContext, config: Config, resources
     worker.features[ProtectedMode] = ProtectedMode() if is_protected else None
     apply_worker_limits(config, worker)
     worker.features[PolicyServices].tables = build_script_tables(config, resources.script_tables, worker)
+    if LegGuard in worker.features:
+        worker.features[LegGuard].mode = config.dialog.unknown_senders
     if MediaAnchor in worker.features:
         configure_media_bypass(worker, config.media.when_unavailable)
 

@@ -145,6 +145,12 @@ class DialogSettings(SettingsSection):
     `refuse` responds with 481.
     """
 
+    unknown_senders: Annotated[Literal["challenge", "refuse", "relay"], RELOADABLE] = "challenge"
+    """What happens to a re-INVITE, UPDATE or REFER from an address that its call does not know. `challenge` requires
+    the password of that party's user, but relays the request if the party has none, as with a gateway. `refuse`
+    responds 403 in that case. `relay` checks nothing.
+    """
+
     renegotiate: Annotated[StrictBool, RELOADABLE] = False
     """When a management command transfers a call, request a new SDP offer from the transferee; see
     docs/transfers.md#transfer-by-command.

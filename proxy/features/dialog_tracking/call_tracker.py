@@ -6,6 +6,8 @@ messages that are forwarded statelessly after a worker crash (rule R4 in ARCHITE
 
 from __future__ import annotations
 
+import cython
+
 from proxy.core.branch import CHALLENGE_STATUSES
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import copy_response_with_cseq
@@ -38,9 +40,11 @@ from proxy.features.dialog_tracking.gateway_byes import (
 from proxy.features.dialog_tracking.gateway_legs import (
     exhausts_cseq,
     identify_sender,
+    leaves_gateway_unacknowledged,
     poses_as_gateway,
     route_by_record,
 )
+from proxy.features.dialog_tracking.leg_guard import LegGuard
 from proxy.features.dialog_tracking.setup_state import (
     find_stored_branch,
 )
@@ -109,7 +113,7 @@ class CallTracker(DialogObserver):
             return 0
         if not forwarding_state.is_invite or not forwarding_state.adds_record_route:
             return 0
-        return self._creator.track_invite(forwarding_state, targets, self.forks.stores_sdp)
+        return self._creator.track_invite(forwarding_state, targets, cython.cast(ForkTracker, self.forks).stores_sdp)
 
     def create_dialog(self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
@@ -124,7 +128,7 @@ class CallTracker(DialogObserver):
             dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
-            elif dialog is not None and dialog.state < STATE_ANSWERED:
+            elif dialog is not None and dialog.store.rules.replicated and dialog.state < STATE_ANSWERED:
                 mark_answered_if_2xx_was_missed(dialog, forwarding_state.message.method)
             forwarding_state.dialog = dialog
         return forwarding_state.dialog
@@ -240,7 +244,9 @@ class CallTracker(DialogObserver):
         is_proof = not dialog.has_gateway() or (
             not dialog.sender().answered_at_ms and may_peer_have_seen_answer(dialog)
         )
-        dialog.on_ack(is_proof and len(forwarding_state.dialog_id) > 0)
+        is_ordinary = dialog.from_caller and len(forwarding_state.dialog_id) > 0
+        if is_ordinary or not leaves_gateway_unacknowledged(forwarding_state, dialog):
+            dialog.on_ack(is_proof and len(forwarding_state.dialog_id) > 0)
         # SDP answer
         if dialog.has_flag(FLAGS_NEEDING_STORED_SDP) and forwarding_state.message.body:
             dialog.sender().update(put_exchanged_sdp, extract_sdp_to_store(forwarding_state.message), b"")
@@ -299,3 +305,4 @@ def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> 
     """Enable dialog tracking for a worker, or disable it if `tracker` is None."""
     worker.dialog_tracker = tracker
     worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
+    worker.features[LegGuard] = None if tracker is None else LegGuard()

@@ -111,6 +111,17 @@ def poses_as_gateway(forwarding: ForwardingState, dialog: Dialog | None) -> bool
     return forwarding.is_sender_unverified
 
 
+def leaves_gateway_unacknowledged(ack: ForwardingState, dialog: Dialog) -> bool:
+    """Return True if an ACK must not confirm a call, because its gateway will still repeat its 2xx (rule R32)."""
+    if not dialog.from_caller:  # it is for a re-INVITE
+        return dialog.sender().is_gateway() and bool(dialog.last_seen)
+    gateway = dialog.recipient()
+    if not gateway.is_gateway() or ack.dialog_id or ack.is_uri_set_by_policy or _is_addressed_to_us(ack):
+        return False
+    host = parse_uri(ack.request_uri).host
+    return host not in gateway.contact and host != host_of(gateway.address)
+
+
 def exhausts_cseq(dialog: Dialog, cseq: int) -> bool:
     """Return True if a request to a gateway would leave too few CSeq numbers for this server's pings and BYEs."""
     recipient = dialog.recipient()

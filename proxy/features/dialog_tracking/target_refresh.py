@@ -9,6 +9,8 @@ from proxy.dialog.nat import host_of
 from proxy.dialog.reachability import put_new_address, put_unreachable_since
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.view import Party
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.features.toll_fraud.parties import local_aor
 from proxy.registrar.devices import contact_hostport, device_address
 
 _TARGET_REFRESH_METHODS = ("INVITE", "UPDATE")
@@ -22,18 +24,40 @@ def check_sender(request: ForwardingState, sender: Party) -> None:
         request.is_sender_unverified = True
     else:
         sender.update(put_unreachable_since, 0)
-        if request.message.method not in _TARGET_REFRESH_METHODS and _is_from_new_port(request, sender):
+        if request.message.method not in _TARGET_REFRESH_METHODS and is_from_new_port(request, sender):
             sender.update(
                 put_new_address, request.source.hostport_with_uri_params, sender.socket, request.worker.wall_ms
             )
 
 
 def _is_from_other_party(request: ForwardingState, sender: Party) -> bool:
-    source, host = request.source.hostport_with_uri_params, request.source.host
-    if source == sender.address or source in (own := _list_addresses(request.worker, sender)):
+    worker, user = request.worker, request.authenticated_caller
+    if is_from_known_address(request, sender) or (user and user == find_user_of(worker, sender)):
         return False
-    others = _list_addresses(request.worker, sender.other)
+    source, host = _without_flow(request.source.hostport_with_uri_params), request.source.host
+    own, others = _list_addresses(worker, sender), _list_addresses(worker, sender.other)
     return source in others or (host in map(host_of, others) and host not in map(host_of, own))
+
+
+def is_from_known_address(request: ForwardingState, phone: Party) -> bool:
+    """Return True if a request comes from an address that the dialog record or the phone's binding has."""
+    source = request.source.hostport_with_uri_params
+    return source == phone.address or _without_flow(source) in _list_addresses(request.worker, phone)
+
+
+def find_user_of(worker: WorkerContext, party: Party) -> bytes:
+    """Return the user who authenticated as the caller, or whose binding was called; empty if there is none."""
+    if party.is_gateway():
+        return b""
+    if party.is_caller:
+        return party.account
+    if party.answered_at_ms:
+        return party.account or local_aor(worker, party.uri)
+    setup = load_pending_invite_state(party.dialog)
+    for branch in () if setup is None else setup.branches:
+        if branch.destination is not None and branch.destination.hostport_with_uri_params == party.address:
+            return branch.target.aor
+    return b""
 
 
 def _log_ignored_contact(request: ForwardingState, gateway: Party) -> None:
@@ -49,7 +73,7 @@ def _log_ignored_contact(request: ForwardingState, gateway: Party) -> None:
         )
 
 
-def _is_from_new_port(request: ForwardingState, phone: Party) -> bool:
+def is_from_new_port(request: ForwardingState, phone: Party) -> bool:
     """Return True if a phone's NAT has changed its port. Only a REGISTER or a target refresh can change its host."""
     source, known, message = request.source, phone.nat_address, request.message
     if host_of(known) != source.host or known == source.hostport_with_uri_params or phone.is_gateway():
@@ -59,8 +83,11 @@ def _is_from_new_port(request: ForwardingState, phone: Party) -> bool:
 
 
 def _list_addresses(worker: WorkerContext, party: Party) -> list[bytes]:
-    addresses, device = (
-        [party.address, party.nat_address or contact_hostport(party.contact)],
-        find_moved_party(worker, party),
-    )
-    return addresses if device is None else [*addresses, device_address(device)]
+    addresses = [party.address, party.nat_address or contact_hostport(party.contact)]
+    if (device := find_moved_party(worker, party)) is not None:
+        addresses.append(device_address(device))
+    return [*map(_without_flow, addresses)]
+
+
+def _without_flow(address: bytes) -> bytes:
+    return address.partition(b";flow=")[0]

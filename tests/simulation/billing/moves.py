@@ -31,10 +31,10 @@ class Moves:
         self._network, self._phones, self._random = network, phones, rng
         self._host_numbers = count(100)
         has_instance = rng.random() < 0.5
-        self.second_device, self._eve = (self._add_bystander(user) for user in (phones[0].user, EVE))
+        self.second_device, self.eve = (self._add_bystander(user) for user in (phones[0].user, EVE))
         for number, phone in enumerate((*phones, self.second_device)):
             phone.keep_identity(f"device-{number}", has_instance)
-        self._eve.keep_identity("device-0", has_instance)
+        self.eve.keep_identity("device-0", has_instance)
 
     def _add_bystander(self, user: str) -> Party:
         network, number = self._network, next(self._host_numbers)
@@ -77,12 +77,12 @@ class Moves:
         self._network.scheduler.call_later(_SETTLING_S / 2, self.move_bystanders)
 
     def move_bystanders(self) -> None:
-        for party in (self.second_device, self._eve):
+        for party in (self.second_device, self.eve):
             self._change_address(party, True)
-        self._eve.contact_uri = self._phones[0].contact_uri
+        self.eve.contact_uri = self._phones[0].contact_uri
         self.second_device.register(lambda *_: None)
-        self._eve.register(lambda *_: None)
-        self._eve.register_as(self._phones[0].user, lambda *_: None)
+        self.eve.register(lambda *_: None)
+        self.eve.register_as(self._phones[0].user, lambda *_: None)
 
     def _change_address(self, party: Party, knows: bool) -> None:
         network = self._network

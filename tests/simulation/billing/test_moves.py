@@ -8,6 +8,7 @@ from itertools import product
 import pytest
 
 from loadtests.reliability.ledger.agent import DOMAIN
+from proxy.features.dialog_tracking.leg_guard import LegGuard
 from tests.simulation.billing import node
 from tests.simulation.billing.moves import GAP_S, MOVES
 from tests.simulation.billing.node import ALICE, BOB
@@ -25,10 +26,8 @@ def test_every_feature_survives_moves_on_each_transport(tmp_path, move):
         assert Simulation(scenario, tmp_path).run() == [], scenario
 
 
-def start(directory, transport="udp", move="NAT rebinding", hiding=""):
-    run = Simulation(
-        Scenario(0, "transferred in", hiding, transport, "nat", "udp", "public", "", "", move=move), directory
-    )
+def start(directory, transport="udp", move="NAT rebinding", hiding="", feature="transferred in"):
+    run = Simulation(Scenario(0, feature, hiding, transport, "nat", "udp", "public", "", "", move=move), directory)
     run.register()
     return run
 
@@ -154,6 +153,77 @@ def test_caller_cannot_move_the_callees_leg_to_itself(tmp_path, hiding, number, 
     run.alice.hang_up(near)
     run.wait(1)
     assert far.end_cause == "BYE"
+
+
+def forge(run, leg, method):
+    """Let Eve send a request in another party's leg, with her own password. Return its final status."""
+    eve, statuses = run.moves.eve, []
+    headers = f"Refer-To: <sip:{eve.user}@{DOMAIN}>\r\n" * (method == "REFER")
+    eve.send_request(replace(leg, agent=eve), method, lambda status, _: statuses.append(status), headers)
+    run.wait(1)
+    return statuses[-1]
+
+
+@pytest.mark.parametrize("feature", ["outgoing", "incoming", "transferred in", "parked"])
+@with_and_without_hiding
+@on_each_transport
+def test_another_user_cannot_take_a_phones_leg(tmp_path, feature, hiding, transport):
+    run = start(tmp_path, transport, hiding=hiding, feature=feature)
+    run.set_up_call()
+    near, far = run.list_connected_legs()
+    seen = len(run.network.deliveries)
+    assert [forge(run, near, method) for method in ("INVITE", "UPDATE", "REFER")] == [403] * 3
+    assert {each.party for each in run.network.deliveries[seen:] if each.message.method != "OPTIONS"} == {run.moves.eve}
+    move(run, near.agent, registers=False, reinvites=True)
+    assert reinvite(run, far) == [200]
+
+
+def test_another_user_behind_the_same_nat_cannot_take_a_leg(tmp_path):
+    run = start(tmp_path, "tcp")
+    near, far = call_carrier(run)
+    own_connection, run.alice.connection, run.alice.user = run.alice.connection, None, run.moves.eve.user
+    run.moves.eve = run.alice
+    assert [forge(run, near, method) for method in ("INFO", "INVITE")] == [403] * 2
+    run.alice.connection = own_connection
+    assert reinvite(run, far) == [200]
+
+
+def test_another_user_cannot_take_a_ringing_leg(tmp_path):
+    run = start(tmp_path)
+    keep_ringing(run.bob)
+    run.alice.dial(BOB, DOMAIN)
+    run.wait(1)
+    assert forge(run, run.bob.legs[0], "UPDATE") == 403
+
+
+@pytest.mark.parametrize(
+    ("mode", "statuses"), [("refuse", [403, 403]), ("challenge", [403, 200]), ("relay", [200, 200])]
+)
+def test_setting_decides_on_unknown_senders_for_a_phone_and_a_gateway(tmp_path, mode, statuses):
+    run = start(tmp_path)
+    run.node.worker.features[LegGuard].mode = mode
+    run.bob.dial(LANDLINE, DOMAIN)
+    near, _ = call_carrier(run)
+    assert [forge(run, leg, "INVITE") for leg in (near, run.trunks[0].legs[0])] == statuses
+
+
+@with_and_without_hiding
+@pytest.mark.parametrize("feature", ["outgoing", "incoming", "transferred in", "local"])
+@pytest.mark.parametrize("offline_s", [1, 58])
+def test_phone_gets_the_bye_that_was_sent_while_its_connection_was_closed(tmp_path, hiding, feature, offline_s):
+    run = start(tmp_path, "tls", "reconnect", hiding, feature.replace("local", "parked"))
+    run.wait(1)  # Alice's second device has registered before the call
+    run.alice.dial(BOB, DOMAIN) if feature == "local" else run.set_up_call()
+    run.wait(3)
+    near, far = run.list_connected_legs()
+    run.network.disconnect(near.agent)
+    far.agent.hang_up(far)
+    run.wait(offline_s)
+    move(run, near.agent)
+    run.wait(10)
+    assert near.end_cause == "BYE"
+    longest_s = max(cdr["duration"] for cdr in run.node.cdrs)
+    assert longest_s == pytest.approx(far.ended_at - far.final_response_at, abs=0.1)
 
 
 def replaces(run, leg):

@@ -11,6 +11,7 @@ import pytest
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.leg_guard import LegGuard
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
@@ -68,6 +69,7 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ("dialog", "reconnect_grace", 17): (lambda w: w.dialog_tracker.store.rules.timer_settings.reconnect_grace_s, 17),
     ("dialog", "reinvite_ping_interval", 301): (
         lambda w: w.dialog_tracker.store.rules.timer_settings.reinvite_ping_interval_s, 301),
+    ("dialog", "unknown_senders", "refuse"): (lambda w: w.features[LegGuard].mode, "refuse"),
     ("dialog", "when_full", "refuse"): (
         lambda w: w.dialog_tracker.store.rules.refuse_when_full,
         True,
