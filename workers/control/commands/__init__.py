@@ -261,9 +261,10 @@ def command_help(subject: str = "") -> dict[str, str]:
     """
     if subject == STATISTICS_HELP_TOPIC:
         return statistic_descriptions()
+    groups: tuple[type, ...] = (CommandRegistry, *COMMAND_GROUPS)
     methods = {
         name: method
-        for group in (CommandRegistry, *COMMAND_GROUPS)
+        for group in groups
         for base in reversed(group.__mro__)
         for name, method in vars(base).items()
         if getattr(method, "is_command", False)
