@@ -12,7 +12,7 @@ import re
 import select
 from hashlib import md5
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from loadtests.nodes import worker_benchmark
 from loadtests.nodes.servers import PASSWORD
@@ -166,19 +166,24 @@ class NodeBenchmark(WorkerBenchmark):
         # From here on, these would run once per wave instead of once per thousands of calls.
         self.worker_event_loop.once_per_second_tasks.clear()
         self.worker_event_loop.timeout_check_callbacks.clear()
-        if self.kind.dialled_prefix != SUBSCRIBER_NUMBER_PREFIX:
-            return
+        if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX:
+            self.register_phones(self.callee_hostport)
+
+    def register_phones(self, contact_hostport: str) -> None:
+        """Register a batch of phones from the callee's socket, with this address in their Contact."""
         users = [f"{SUBSCRIBER_NUMBER_PREFIX}{i}" for i in range(self.batch_size)]
-        challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee_socket)[1]
+        challenges = self.exchange_datagrams(
+            [self._register(u, contact_hostport, 1) for u in users], self.callee_socket
+        )[1]
         authenticated = []
         for challenge in challenges:
             user = re.findall(r"c17f3-([^@]+)", challenge)[0]
             line = credentials(parse(challenge.encode()), "REGISTER", "sip:example.com", user, PASSWORD)
-            authenticated.append(self._register(user, 2, line + "\r\n"))
+            authenticated.append(self._register(user, contact_hostport, 2, line + "\r\n"))
         self.exchange_datagrams(authenticated, self.callee_socket)
 
-    def _register(self, user: str, cseq: int, authorization: str = "") -> str:
-        contact = f"Contact: <sip:{user}@{self.callee_hostport}>;expires={worker_benchmark.REGISTER_EXPIRES_S}\r\n"
+    def _register(self, user: str, contact_hostport: str, cseq: int, authorization: str = "") -> str:
+        contact = f"Contact: <sip:{user}@{contact_hostport}>;expires={worker_benchmark.REGISTER_EXPIRES_S}\r\n"
         return self.build_request(
             *("REGISTER", "sip:example.com", user, f"<sip:{user}@example.com>"),
             cseq=cseq,
@@ -263,8 +268,9 @@ class NodeBenchmark(WorkerBenchmark):
         while select.select([self.relay], [], [], 0)[0]:
             datagram, sender = self.relay.recvfrom(65_535)
             cookie, _, command = datagram.partition(b" ")
-            sdp = bencode_loads(command).get(b"sdp", b"").replace(b"127.0.0.1", b"127.0.0.9")
-            response = {"result": "ok", "sdp": sdp} if sdp else {"result": "ok"}
+            fields = bencode_loads(command)
+            sdp = fields.get(b"sdp", b"").replace(b"127.0.0.1", b"127.0.0.9")
+            response = {"result": "ok", "sdp": sdp} if sdp else _relay_statistics(fields[b"from-tag"].decode())
             self.relay.sendto(cookie + b" " + bencode_dumps(response), sender)
             has_responded = True
         return has_responded
@@ -302,6 +308,19 @@ class NodeBenchmark(WorkerBenchmark):
 
     def _count_cdrs(self) -> int:
         return self.cdr_file.read_bytes().count(b"\n") if self.cdr_file.exists() else 0
+
+
+def _relay_statistics(caller_tag: str) -> dict[str, Any]:
+    """Return a response to `delete` with the structure of rtpengine's, for a call with two-way audio."""
+    at, traffic = worker_benchmark.START_UNIX_TIME_MS // 1_000, {"packets": 9_000, "bytes": 1_548_000, "errors": 0}
+    endpoint = {"family": "IPv4", "address": "127.0.0.1", "port": 49_170}
+    stream = {"local port": 30_000, "local address": "127.0.0.9", "family": "IPv4", "endpoint": endpoint}
+    stream |= {"advertised endpoint": endpoint, "last packet": at, "stats": traffic}
+    media = {"index": 1, "type": "audio", "protocol": "RTP/AVP", "flags": ["initialized", "send", "recv"]}
+    media["streams"] = [stream | {"flags": [kind, "filled", "confirmed"]} for kind in ("RTP", "RTCP")]
+    tags = {tag: {"tag": tag, "created": at, "medias": [media]} for tag in (caller_tag, "uas")}
+    totals = dict.fromkeys(("RTP", "RTCP"), traffic)
+    return {"created": at, "last signal": at, "SSRC": {}, "tags": tags, "totals": totals, "result": "ok"}
 
 
 def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[queries.FieldValues]:

@@ -285,7 +285,7 @@ class WorkerBenchmark:
         """Run a batch of complete calls, then advance time until all their state has expired."""
         contact = f";tag=uas\r\nContact: <sip:uas@{self.callee_hostport}>"
         responses = [
-            _build_response(message, status, contact, body)
+            build_response(message, status, contact, body)
             for message in self.send_invites(batch_number)
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
@@ -295,7 +295,7 @@ class WorkerBenchmark:
         for method in ("ACK", "BYE"):
             in_dialog_requests = [self._build_in_dialog_request(message, method) for message in answers]
             received = self.exchange_datagrams(in_dialog_requests, self.phone_socket)[1]
-        bye_oks = [_build_response(message, "200 OK") for message in received]
+        bye_oks = [build_response(message, "200 OK") for message in received]
         bye_responses = self.exchange_datagrams(bye_oks, self.callee_socket)[0]
         self.expire_calls()
         return bye_responses
@@ -348,7 +348,7 @@ def header_value(message: str, name: str) -> str:
     return re.findall(rf"^{name}: (.*)\r$", message, re.MULTILINE)[0]
 
 
-def _build_response(request: str, status: str, to_tag_param: str = "", body: str = "") -> str:
+def build_response(request: str, status: str, to_tag_param: str = "", body: str = "") -> str:
     """Build the callee's response; `to_tag_param` is appended to the To header."""
     lines = [line for line in request.split("\r\n") if HEADERS_TO_ECHO_PATTERN.match(line)]
     copied_lines = [line + (to_tag_param if line.startswith("To:") else "") for line in lines]
