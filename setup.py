@@ -51,6 +51,7 @@ from setup_support.sources import (
     package_files,
 )
 from setup_support.static_binding import bind_statically, find_static_bindings
+from setup_support.unused_imports import omit_imports_in_cython, remove_unused_imports
 from workers.system.version import RELEASE_VERSION, version_of_git_checkout
 
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
@@ -80,7 +81,10 @@ UNROLL_FLAGS = ["-O3"]
 UNROLLED_MODULES = {"chains", "changes", "dialog", "fields", "record", "slabs", "table"}
 COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
-C_REWRITER = Path("setup_support/static_binding.py")
+# For all modules and the linker, after the flags above. .ci/profile-guided sets them.
+EXTRA_FLAGS = os.environ.get("SIPHERD_CFLAGS", "").split()
+COMPILE_FLAGS += EXTRA_FLAGS
+C_REWRITERS = [Path("setup_support/static_binding.py"), Path("setup_support/unused_imports.py")]
 SHARED_UTILITY_MODULE = "proxy.shared_code"  # Cython's shared utility code
 LAST_INSTALLED_MODULE = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
 LIBRARY = Path("proxy", f"libsipherd.{sysconfig.get_config_var('SOABI')}.so")
@@ -191,12 +195,12 @@ class SourceHasher:
 
         version = subprocess.check_output([compiler.compiler_so[0], "--version"])
         tools = [cython, sys.version, version, compiler.compiler_so, compiler.linker_so]
-        headers = [header.read_bytes() for header in [*package_files(".h"), C_REWRITER]]
+        headers = [header.read_bytes() for header in [*package_files(".h"), *C_REWRITERS]]
         self._shared = repr([tools, LINK_FLAGS, DIRECTIVES, SHARED_UTILITY_MODULE, headers]).encode()
         self._tree = create_dependency_tree(quiet=True)
-        self._members = {module_name(path) for path in compiled_sources() if path not in CYTHON_ONLY_SOURCES}
+        self.members = {module_name(path) for path in compiled_sources() if path not in CYTHON_ONLY_SOURCES}
         gc.disable()  # parsing and translation create many objects, but little garbage
-        self._project = Project(self._members)
+        self._project = Project(self.members)
 
     def pxd_dependencies(self, source):
         """Return the modules whose .pxd files this source depends on, including its own."""
@@ -205,9 +209,9 @@ class SourceHasher:
 
     def static_bindings(self, name, source):
         """Return a module's direct calls and constants; None if it is not in the library."""
-        if name not in self._members:
+        if name not in self.members:
             return None
-        called = self.pxd_dependencies(source) & self._members
+        called = self.pxd_dependencies(source) & self.members
         return find_static_bindings(self._project, name, Path(source), called)
 
     def hash_of(self, name, source):
@@ -241,7 +245,7 @@ class CythonTranslator:
         )
         self._context = Context.from_options(self._options)
         self._cimported = {source: origins.pxd_dependencies(source) for source in sources}
-        self._used = {}
+        self._members, self._used = origins.members, {}
         open_listing_file(None)  # errors go to stderr
         needed = set().union(*self._cimported.values())
         declarations = [path for path in package_files(".pxd") if module_name(path) in needed]
@@ -295,6 +299,8 @@ class CythonTranslator:
         for module in self._cimported[source]:
             for entry in self._used[module]:
                 entry.used = True
+        if name in self._members:
+            omit_imports_in_cython(self._members)
         self._context.compiler_directives = cython_directives(source)
         options = CompilationOptions(self._options, output_file=target)
         if compile_single(source, options, name, context=self._context).num_errors:
@@ -373,7 +379,7 @@ class BuildModules(build_ext):
         for path in objects:
             os.utime(path)  # for `trim_cache`
         script = f"-Wl,-T,{self.scratch}/hot.ld"
-        return self.link(name, objects, script, f"-Wl,--build-id=0x{build_id}", *flags)
+        return self.link(name, objects, script, f"-Wl,--build-id=0x{build_id}", *flags, *EXTRA_FLAGS)
 
     def link_stub(self, name):
         """Link the extension module of a member of the library, and return its path."""
@@ -469,7 +475,7 @@ class BuildModules(build_ext):
         name, is_member = ext.name, ext.name in self.members
         if is_member:
             bindings = self.hasher.static_bindings(name, source)
-            translated.write_text(bind_statically(translated.read_text(), bindings))
+            translated.write_text(bind_statically(remove_unused_imports(translated.read_text()), bindings))
         (compiled,) = self.compiler.compile(
             [str(translated)],
             self.build_temp,

@@ -89,25 +89,15 @@ def bind_statically(code: str, bindings: StaticBindings) -> str:
 
 
 def _bind_functions(code: str, bindings: StaticBindings) -> str:
-    """Call the functions of other modules directly.
-
-    Each pointer is still imported, under another name, because that initialises its module.
-    """
-    bound_names = set()
+    """Call the functions of other modules directly."""
 
     def declare(match: re.Match[str]) -> str:
         result, function, parameters = match.groups()
         if not function.removeprefix("__pyx_f_").startswith(bindings.library_prefixes):
             return match[0]
-        bound_names.add(function)
-        return f"{HIDDEN} {result}{function}{parameters}; static void (*unused{function})(void);"
+        return f"{HIDDEN} {result}{function}{parameters};"
 
-    code = IMPORTED_FUNCTION.sub(declare, code)
-    return re.sub(
-        r"(?<=\(void \(\*\*\)\(void\)\)&)__pyx_f_\w+",
-        lambda match: f"unused{match[0]}" if match[0] in bound_names else match[0],
-        code,
-    )
+    return IMPORTED_FUNCTION.sub(declare, code)
 
 
 def _bind_methods(code: str, bindings: StaticBindings) -> str:
