@@ -1,4 +1,4 @@
-/* Faster `a[i:j]`, `a + b`, `a in b` and `b"".join(a)` on bytes, for every compiled module.
+/* Faster `a[i:j]`, `a + b`, `a in b`, `a % b` and `b"".join(a)` on bytes, for every compiled module.
 
    Cython calls the interpreter's generic functions for these operators. Those build a slice object,
    search for a slot or acquire buffers, and `a in b` even raises and clears a TypeError, which
@@ -106,6 +106,47 @@ static inline PyObject *encode_str(PyObject *text, const char *encoding, const c
     return PyUnicode_AsEncodedString(text, encoding, errors);
 }
 
+/* Handles `%b` with bytes and `%d` with a non-negative integer. */
+BYTES_OPERATOR PyObject *bytes_format(PyObject *format, PyObject *arguments)
+{
+    enum { MAX_DIGITS = 20 };
+    char result[512], *out = result, *const limit = result + sizeof(result) - MAX_DIGITS;
+    const int is_tuple = PyTuple_CheckExact(arguments);
+    PyObject **next = is_tuple ? ((PyTupleObject *)arguments)->ob_item : &arguments;
+    PyObject **const last = next + (is_tuple ? PyTuple_GET_SIZE(arguments) : 1);
+    if (!PyBytes_CheckExact(format))
+        return PyNumber_Remainder(format, arguments);
+    const char *in = PyBytes_AS_STRING(format), *const end = in + PyBytes_GET_SIZE(format);
+    while (in < end && out < limit) {
+        int overflow;
+        long long number;
+        if (*in != '%') {
+            *out++ = *in++;
+            continue;
+        }
+        if (next == last)
+            break;
+        if (in[1] == 'b' && PyBytes_CheckExact(*next) && PyBytes_GET_SIZE(*next) < limit - out) {
+            out = mempcpy(out, PyBytes_AS_STRING(*next), PyBytes_GET_SIZE(*next));
+        } else if (in[1] == 'd' && PyLong_Check(*next) && (number = PyLong_AsLongLongAndOverflow(*next, &overflow)) >= 0) {
+            for (long long rest = number; rest > 9; rest /= 10)
+                out++;
+            char *digit = out++;
+            do
+                *digit-- = '0' + number % 10;
+            while (number /= 10);
+        } else {
+            break;
+        }
+        in += 2;
+        next++;
+    }
+    if (in == end && next == last)
+        return PyBytes_FromStringAndSize(result, out - result);
+    return PyNumber_Remainder(format, arguments);
+}
+
+#define PyNumber_Remainder bytes_format
 #define PyUnicode_AsEncodedString encode_str
 #define PySequence_GetSlice bytes_slice
 #define PyNumber_Add bytes_add
