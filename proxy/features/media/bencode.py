@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import cython
+
 from proxy.sip.bytes_builder import BytesBuilder
+
+if not cython.compiled:
+    from proxy.sip.grammar import slice_equals
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 _MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
@@ -54,10 +59,28 @@ def add_bencoded(builder: BytesBuilder, value: Any) -> None:
     builder.add(b"e")
 
 
-def bencode_loads(data: bytes) -> Any:
+class KeyFilter:
+    """The dictionary keys to decode. The dictionary under one of `open_keys` is decoded with all its own keys."""
+
+    def __init__(self, keys: Sequence[bytes], open_keys: Sequence[bytes]) -> None:
+        self.open_keys, known = frozenset(open_keys), (*keys, *open_keys)
+        sizes = range(max(map(len, known)) + 1)
+        self.keys_by_size = [[key for key in known if len(key) == size] for size in sizes]
+
+    def find_key(self, data: bytes, start: int, end: int) -> bytes | None:
+        """Return the key that equals `data[start:end]`, or None if its value is to be skipped."""
+        if end - start < len(self.keys_by_size):
+            keys = self.keys_by_size[end - start]
+            for key in keys:
+                if slice_equals(data, start, end, key):
+                    return key
+        return None
+
+
+def bencode_loads(data: bytes, key_filter: KeyFilter | None = None) -> Any:
     """Decode bencoded data, with strings as bytes; raise ValueError if it is invalid."""
-    reader = BencodeReader(data)
-    value = reader.read_value(0)
+    reader = BencodeReader(data, key_filter)
+    value = reader.read_value(0, False)
     if reader.offset != len(data):
         raise ValueError("trailing data after the bencode value")
     return value
@@ -66,11 +89,11 @@ def bencode_loads(data: bytes) -> Any:
 class BencodeReader:
     """A bencode parser, which holds the data and the current read offset."""
 
-    def __init__(self, data: bytes) -> None:
-        self.data = data
+    def __init__(self, data: bytes, key_filter: KeyFilter | None) -> None:
+        self.data, self.key_filter = data, key_filter
         self.offset = 0
 
-    def read_value(self, depth: int) -> Any:
+    def read_value(self, depth: int, has_open_keys: bool) -> Any:
         """Decode the value at the current offset. `depth` is the number of lists and dictionaries that enclose it."""
         kind = self._peek()
         if kind == ord("i"):
@@ -83,13 +106,36 @@ class BencodeReader:
         if kind == ord("l"):
             items = []
             while not self._skip_end_marker():
-                items.append(self.read_value(depth + 1))
+                items.append(self.read_value(depth + 1, False))
             return items
         pairs = {}
         while not self._skip_end_marker():
-            name = self._read_string()
-            pairs[name] = self.read_value(depth + 1)
+            if self.key_filter is None or has_open_keys:
+                name = self._read_string()
+                pairs[name] = self.read_value(depth + 1, False)
+                continue
+            start = self._skip_string()
+            key = self.key_filter.find_key(self.data, start, self.offset)
+            if key is None:
+                self._skip_value()
+            else:
+                pairs[key] = self.read_value(depth + 1, self._peek() == ord("d") and key in self.key_filter.open_keys)
         return pairs
+
+    def _skip_value(self) -> None:
+        depth = 0
+        while True:
+            kind = self._peek()
+            if kind == ord("l") or kind == ord("d") or (depth and kind == ord("e")):
+                depth += -1 if kind == ord("e") else 1
+                self.offset += 1
+            elif kind == ord("i"):
+                while not self._skip_end_marker():
+                    self.offset += 1
+            else:
+                self._skip_string()
+            if not depth:
+                return
 
     def _peek(self) -> int:
         if self.offset >= len(self.data):
@@ -114,6 +160,12 @@ class BencodeReader:
         return int(p[start : self.offset - 1])
 
     def _read_string(self) -> bytes:
+        p = self.data
+        start = self._skip_string()
+        return p[start : self.offset]
+
+    def _skip_string(self) -> int:
+        """Move past a string, and return the offset of its text."""
         start, length = self.offset, 0
         byte = self._peek()
         while ord("0") <= byte <= ord("9") and length <= len(self.data):
@@ -126,5 +178,4 @@ class BencodeReader:
         self.offset = start + length
         if self.offset > len(self.data):
             raise ValueError("a bencode string is truncated")
-        p = self.data
-        return p[start : self.offset]
+        return start

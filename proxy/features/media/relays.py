@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
-from proxy.features.media.bencode import BencodeValue, add_bencoded, bencode_loads
+from proxy.features.media.bencode import BencodeValue, KeyFilter, add_bencoded, bencode_loads
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.selection import ORDER_BY_WEIGHT, GatewaySelector
@@ -29,6 +29,23 @@ MAX_SESSION_DELETES_PER_TICK: Final = 200
 # The dialog sweep ends all calls of one second at once. The responses, each with a few kB of
 # statistics, would overflow the socket, and responses to offers would be lost with them.
 MAX_SESSION_DELETES_IN_FLIGHT: Final = 32
+# Any other key of a response is skipped. All but the first line are for quality.py and one_way_audio.py.
+_USED_RESPONSE_KEYS: Final = KeyFilter(
+    [
+        *(b"sdp", b"result", b"error-reason", b"recordings"),
+        *(b"created", b"last signal", b"tag", b"medias", b"type", b"flags", b"streams", b"stats", b"packets"),
+        *(
+            b"last packet",
+            b"advertised endpoint",
+            b"address",
+            b"ingress SSRCs",
+            b"average MOS",
+            b"packet loss",
+            b"jitter",
+        ),
+    ],
+    open_keys=[b"tags", b"SSRC"],
+)
 UNPARSABLE_NG_RESPONSE_ERROR: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 
 NgResponse = dict[bytes, Any]
@@ -279,7 +296,7 @@ def _return_zero(*_: object) -> int:
 def parse_ng_response(body: bytes) -> NgResponse:
     """Decode a relay's response; a malformed one is returned as an error response."""
     try:
-        response = bencode_loads(body)
+        response = bencode_loads(body, _USED_RESPONSE_KEYS)
     except ValueError:
         return UNPARSABLE_NG_RESPONSE_ERROR
     if not isinstance(response, dict) or not isinstance(response.get(b"sdp", b""), bytes):

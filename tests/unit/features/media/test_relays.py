@@ -317,3 +317,10 @@ def test_spiralled_call_is_anchored_only_once(tmp_path):
     via = b"Via: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\n"
     call.proxy.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
     assert (results, call.relay.pop_commands()) == ([True, False], ["offer alice2 4000"])
+
+
+def test_unused_keys_of_a_response_are_skipped_but_must_be_well_formed():
+    unused = {"totals": {"a": [1, "e", {"d": []}]}, "local port": -3, "a much longer key than any that is used": "le"}
+    encoded = bencode_dumps({**unused, "tags": {"totals": {**unused, "tag": "x"}}, "result": "ok"})
+    assert parse_ng_response(encoded) == {b"tags": {b"totals": {b"tag": b"x"}}, b"result": b"ok"}
+    assert {parse_ng_response(encoded[:end])[b"result"] for end in range(len(encoded))} == {b"error"}
