@@ -151,6 +151,11 @@ def remove_pending_invite_on_next_write(dialog: Dialog) -> None:
         dialog.queue_optional_field_for_next_write(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
+def has_pending_invite_state(dialog: Dialog) -> bool:
+    """Return True if a dialog record holds its INVITE and branches."""
+    return len(dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME)) > 0
+
+
 def remove_pending_invite_state(dialog: Dialog) -> None:
     """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
     dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)

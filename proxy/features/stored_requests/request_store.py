@@ -21,6 +21,7 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.errors import ShmError
+from proxy.features.dialog_tracking.setup_state import has_pending_invite_state
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.core.fork import Fork
     from proxy.core.forwarding import ForwardingState
+    from proxy.dialog.dialog import Dialog
 
 _DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
 ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
@@ -110,8 +112,10 @@ class RequestStore(Feature):
         """Store a ringing INVITE until `deadline`, so that another worker can run its policy again
         after a crash (rule R22 in ARCHITECTURE.md).
 
-        Return the key under which it is stored, or empty bytes if it could not be stored.
+        Return the key under which it is stored, or empty bytes if it was not stored.
         """
+        if forwarding_state.dialog is not None and _is_resumed_from_record(forwarding_state.dialog):
+            return b""
         key = make_stored_request_key(forwarding_state.message)
         return key if self.store(key, forwarding_state, deadline) else b""
 
@@ -225,6 +229,12 @@ class _StoredRequestRemovalTimer(TimerOwner):
         """Remove the row if it is unchanged."""
         if self.store.shared_request_table.read_with_cas_token(self.key) == self.row:
             self.store.remove(self.key)
+
+
+def _is_resumed_from_record(dialog: Dialog) -> bool:
+    """Return True if each worker that may take a ringing call over finds its INVITE in the dialog record."""
+    store = dialog.store
+    return (store.cluster is None or store.rules.replicated) and has_pending_invite_state(dialog)
 
 
 def _fallback_response_key(row: StoredRequest) -> bytes:

@@ -11,7 +11,7 @@ from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.ended_call import build_call_history_entry
 from proxy.dialog.layout import FLAG_CALLER_IS_GATEWAY
-from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state, remove_pending_invite_state
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
@@ -120,6 +120,9 @@ def test_ringing_call_is_stored_with_the_callers_own_sdp(office, tmp_path):
     invite = worker.transaction_layer.get_server_transaction(parse(setup.invite)).transaction_user
     store = RequestStore(worker, LocationTable.create(str(tmp_path / "requests"), 16), 1)
     assert office.relay.host.encode() in invite.forwarding.message.data
+    assert not store.on_invite_still_ringing(invite.forwarding, worker.wall + 25), "the dialog record has it"
+    assert setup.invite == invite.datagram
+    remove_pending_invite_state(invite.forwarding.dialog)
     store.on_invite_still_ringing(invite.forwarding, worker.wall + 25)
     assert [row.raw_message for row in store.list_stored_requests()] == [invite.datagram]
 
