@@ -3,6 +3,7 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.next_hop.flows cimport party_address_after_reconnect
 from proxy.core.next_hop.locate cimport NextHop, copy_uri_with_default_transport, hop_address_if_ip_literal, next_hop
+from proxy.core.next_hop.moved_phones cimport find_moved_party
 from proxy.dialog.local_requests cimport in_dialog_destination_of
 from proxy.dialog.nat cimport host_of, is_private_address
 from proxy.dialog.view cimport Party

@@ -212,10 +212,9 @@ class InDialogSender(ByeSender):
         self._send_due_pings(dialog, allowed)
 
     def _send_ping(self, party: Party, method: str, cseq: int, reason: EndReason) -> None:
-        ping = party.reference, reason, party.dialog.sharing_tag_epoch()
-        request = DialogRequest(party, method, cseq, partial(self.on_ping_status, *ping))
-        request.on_undeliverable = partial(self.on_ping_undeliverable, *ping)
-        request.on_no_response = partial(self._on_ping_unanswered, *ping, self.worker.wall_ms)
+        ping = _Ping(self, party, reason)
+        request = DialogRequest(party, method, cseq, ping.on_status)
+        request.on_undeliverable, request.on_no_response = ping.on_undeliverable, ping.on_no_response
         if method == "OPTIONS" or self._prepare_session_refresh(request):
             self.worker.counters.add(DIALOG_PINGS, 1)
             self.send(request)
@@ -242,17 +241,19 @@ class InDialogSender(ByeSender):
 
     def on_ping_status(self, reference: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the final status of a ping or a session refresh. See `_on_ping_result` for `sent_epoch`."""
-        party = self.load_owned_party(reference)
-        if party is None:  # in an ended call, the response still counts as a sign of life
+        self._on_party_status(self.load_owned_party(reference), reason, sent_epoch, status)
+
+    def _on_party_status(self, party: Party | None, reason: EndReason, sent_epoch: int, status: int) -> None:
+        if party is None:  # an ended call is not excluded, because the response is evidence for its CDR
             return
-        if not party.is_gateway() and self._has_missed_phone(party, status):
-            self.on_ping_undeliverable(reference, reason, sent_epoch)
+        if status >= 300 and not party.is_gateway() and self._has_missed_phone(party, status):
+            self.on_ping_undeliverable(party.reference, reason, sent_epoch)
         elif status == STATUS_NO_SUCH_DIALOG:
             # A party that has just hung up responds 481. Its BYE may be late, and should still determine the end.
-            end_call = OneShotCallback(partial(self._on_ping_result, reference, reason, sent_epoch, status))
+            end_call = OneShotCallback(partial(self._on_ping_result, party.reference, reason, sent_epoch, status))
             self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, end_call, 0)
         elif status == STATUS_TIMEOUT:
-            self._on_ping_result(reference, reason, sent_epoch, status)
+            self._on_ping_result(party.reference, reason, sent_epoch, status)
         elif status:
             if party.dialog.get_optional_field(UNREACHABLE_FIELD):
                 party.update_or_retry(put_unreachable_since, 0)
@@ -397,3 +398,24 @@ class InDialogSender(ByeSender):
         else:
             self.recent_481_responses.add((key, b"0"), self.worker.now)
             self.probe_dialog(key, to_caller=True)
+
+
+class _Ping:
+    """The callbacks of one ping or session refresh."""
+
+    def __init__(self, sender: InDialogSender, party: Party, reason: EndReason) -> None:
+        self.sender, self.party, self.reason = sender, party, reason
+        self.sent_epoch, self.sent_at_ms = party.dialog.sharing_tag_epoch(), sender.worker.wall_ms
+
+    def on_status(self, status: int) -> None:
+        dialog = self.sender.load_owned_dialog(self.party.dialog.key)
+        party = None if dialog is None else dialog.find_party(self.party.callee_tag, self.party.is_caller)
+        self.sender._on_party_status(party, self.reason, self.sent_epoch, status)
+
+    def on_undeliverable(self) -> None:
+        self.sender.on_ping_undeliverable(self.party.reference, self.reason, self.sent_epoch)
+
+    def on_no_response(self, has_timed_out: bool) -> None:
+        self.sender._on_ping_unanswered(
+            self.party.reference, self.reason, self.sent_epoch, self.sent_at_ms, has_timed_out
+        )

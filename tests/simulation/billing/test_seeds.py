@@ -60,11 +60,11 @@ def test_seeds_cover_every_pair_of_values() -> None:
 @pytest.mark.parametrize(
     ("method", "feature", "culprit"),
     [
-        ("byes.ByeSender.send_pending_byes", "outgoing", "phone"),
+        ("byes.list_pending_byes", "outgoing", "phone"),
         ("late_answers.LateAnswers._hang_up", "cancelled", "carrier"),
     ],
 )
 def test_ledger_detects_a_broken_server(tmp_path, monkeypatch, method: str, feature: str, culprit: str) -> None:
-    monkeypatch.setattr(f"proxy.features.uac.{method}", lambda *_: None)
+    monkeypatch.setattr(f"proxy.features.uac.{method}", lambda *_: ())
     scenarios = (scenario._replace(feature=feature, trouble=culprit, ending="near BYE") for scenario in SCENARIOS)
     assert any("CDR" in "".join(Simulation(scenario, tmp_path).run()) for scenario in scenarios)

@@ -1,0 +1,4 @@
+from proxy.features.uac.dialog_client cimport DialogClient
+
+cdef class ByeSender(DialogClient):
+    pass
