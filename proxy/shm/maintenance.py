@@ -12,6 +12,8 @@ from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table import SharedHashTable
 
 SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
+_FAST_LEAK_SCANS_S: Final = 60.0
+_QUIET_LEAK_SCAN_INTERVAL_S: Final = 10.0
 _CROWDED_FILL_LEVEL: Final = 0.5
 _NEARLY_FULL_LEVEL: Final = 0.85
 # Without growth, a pass only finds the space of records that have gone.
@@ -31,12 +33,22 @@ class TableMaintenance:
     def __init__(self, table: SharedHashTable, pause: Callable[[], object]) -> None:
         self._table = table
         self._pause = pause
+        self._next_leak_scan_at = self._fast_leak_scans_until = 0.0
         self._compacted_at = self._grew_at = -_ROOMY_INTERVAL_S
         self._level_after_compaction = self._last_level = table.page_fill_level
 
+    def expect_leaks(self, now: float) -> None:
+        """Search for leaked slots at the full rate for a while, because a writer may have crashed."""
+        self._next_leak_scan_at, self._fast_leak_scans_until = now, now + _FAST_LEAK_SCANS_S
+
     def tick(self, now: float) -> int:
         """Do the maintenance of one second, and return the number of leaked slots that were freed."""
-        reclaimed = reclaim_leaked_slots(self._table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        reclaimed = 0
+        if now >= self._next_leak_scan_at:
+            if reclaimed := reclaim_leaked_slots(self._table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK):
+                self.expect_leaks(now)
+            if now > self._fast_leak_scans_until:
+                self._next_leak_scan_at = now + _QUIET_LEAK_SCAN_INTERVAL_S
         self.compact_if_due(now)
         return reclaimed
 

@@ -271,6 +271,11 @@ class SharedHashTable(HashChains):
         return self._sum_stripe_record_counts()
 
     @property
+    def approximate_count(self) -> int:
+        """`count` from one cache line instead of a thousand. After a crash it is inexact until the next recount."""
+        return self.arena.u64(_RECORD_COUNT_OFFSET)
+
+    @property
     def is_below_capacity(self) -> bool:
         """True if the record count allows another record. Cheaper than `count`, but inexact after a crash."""
         return self.arena.u64(_RECORD_COUNT_OFFSET) < self.capacity

@@ -115,7 +115,7 @@ class NotifierProcess:
         """Read the latest changes to dialogs, subscriptions and registrations, and have NOTIFYs
         sent to the BLF and presence subscribers that they affect.
         """
-        if not self._subscriptions.table.count and self._site_publisher is None:
+        if not self._subscriptions.table.approximate_count and self._site_publisher is None:
             self._notifier = None
             self._publish_watchers_at_subscription_limit([])
             return

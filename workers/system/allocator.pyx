@@ -96,6 +96,8 @@ cdef Page *take_page(size_t size_class) noexcept:
             return NULL
         if uses_huge_pages:
             madvise(heap + region * REGION_BYTES, REGION_BYTES, MADV_HUGEPAGE)
+        elif region:  # the kernel merges the full region in the background, which saves TLB misses
+            madvise(heap + (region - 1) * REGION_BYTES, REGION_BYTES, MADV_HUGEPAGE)
         is_mapped[region] = True
     if <Py_ssize_t>region == spare_region:
         spare_region = -1

@@ -56,7 +56,7 @@ class MediaWatch:
     def is_active(self) -> bool:
         """True if `tick` should run every `MEDIA_WATCH_INTERVAL_MS`."""
         media = self._context.config.media
-        return bool(media.rtpengine or media.table) and self._tracker.store.table.count > 0
+        return bool(media.rtpengine or media.table) and self._tracker.store.table.approximate_count > 0
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Request the checks that are due."""
@@ -117,7 +117,9 @@ class MediaWatch:
             self._is_checking_round = now >= self._round_at
             self._round_at = now + _RECHECK_INTERVAL_S if self._is_checking_round else self._round_at
         table, keys = self._tracker.store.table, list[bytes]()
-        limit = max(_RECORDS_PER_SAMPLE, _FEW_CALLS - table.count)  # it also limits the empty buckets per scan
+        limit = max(
+            _RECORDS_PER_SAMPLE, _FEW_CALLS - table.approximate_count
+        )  # it also limits the empty buckets per scan
         while len(keys) < _RECORDS_PER_SAMPLE:
             rows, self._cursor = table.scan(self._cursor, limit)
             keys += [key for key, _ in rows]

@@ -117,6 +117,7 @@ class TableSweeper:
         self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = self._next_cache_sweep_at = 0.0
         self._error_logger = ErrorCounterLogger(process_context)
+        self._restart_count = -1
         self._hash_tables = process_context.tables.hash_tables
         self._maintenance = [
             TableMaintenance(table, process_context.heartbeat_and_yield_cpu) for table in self._hash_tables.values()
@@ -131,6 +132,11 @@ class TableSweeper:
 
     def tick(self, now: float, now_wall: int) -> None:
         """Remove expired records from the shared tables and log errors; runs once a second."""
+        restart_count = self._process_context.tables.process_table.counter_total(counters.PROCESS_RESTARTS)
+        if restart_count != self._restart_count:
+            self._restart_count = restart_count
+            for maintenance in self._maintenance:
+                maintenance.expect_leaks(now)
         recovered = sum(maintenance.tick(now) for maintenance in self._maintenance)
         self._process_context.heartbeat_and_yield_cpu()
         if recovered:
