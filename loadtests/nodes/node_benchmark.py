@@ -231,7 +231,7 @@ class NodeBenchmark(WorkerBenchmark):
         rtpengine command is pending.
         """
         super().run_profiled_loop_iteration()
-        while self._respond_to_queries() or self._respond_to_http_lookups():
+        while self._respond_to_queries() or self._respond_to_http_lookups() or self.udp.loop.background_steps:
             super().run_profiled_loop_iteration()
         while self._respond_to_rtpengine():
             self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)

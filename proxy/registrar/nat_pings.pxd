@@ -1,13 +1,15 @@
 cimport cython
 
-from proxy.registrar.record cimport binding_count, is_binding_live, read_binding_text_field
+from proxy.registrar.record cimport (
+    binding_count, binding_text_field_equals, is_binding_live, offset_of_binding_string, read_binding_text_field,
+)
+from proxy.registrar.ping_batch cimport PingBatch
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.shm.table cimport SharedHashTable
-from proxy.sip.address cimport Address, parse_address, parse_ipv4_hostport
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte, slice_equals
-from proxy.sip.scanner cimport hash_call_id
+from proxy.sip.scanner cimport fnv1a
 
 cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET
 cdef int IS_UNRESPONSIVE_OFFSET
@@ -17,20 +19,24 @@ cdef int HEADER_BYTES, RECEIVED_ADDRESS_STRING_INDEX, SOCKET_STRING_INDEX, SHARI
 cdef int _PING_VIA_BRANCH_BYTES, _MIN_PING_RESPONSE_BYTES, _MAX_MISSED_PINGS, _MAX_PING_CATCH_UP_MS
 cdef int _TYPICAL_RECORD_BYTES
 cdef double _EXPIRES_FRACTION_UNTIL_OVERDUE
-cdef BytesBuilder _ping_buffer
-cdef bytes _BRANCH_PARAMETER
+cdef unsigned int _PING_ID_MASK
+cdef bytes _BRANCH_PARAMETER, _HEX_DIGITS, _LAST_HEADERS
 
 @cython.locals(
     line_end=int, offset=int, digits=int, end=int, status="long long", number="long long"
 )
-cpdef long long parse_ping_response(bytes data) except -2
-cdef Address _parse_udp_address(bytes received)
+cpdef long long parse_ping_response(const unsigned char *data, int size) except -2
+@cython.locals(digits="const unsigned char *", index=int)
+cdef _add_ping_id(BytesBuilder draft, unsigned int ping_id)
 
 
 @cython.final
 cdef class NatPingScheduler:
     cdef readonly SharedHashTable table
     cdef readonly object location_editor
+    cdef PingBatch _batch
+    cdef bytes _last_headers, _socket, _sent_by
+    cdef int _listener
     cdef public dict listeners
     cdef public tuple advertised_addresses
     cdef public bytes via_node_parameter
@@ -42,34 +48,34 @@ cdef class NatPingScheduler:
 
     @cython.locals(
         buckets="long long", first_bucket="long long", end_bucket="long long", round_ms="long long",
-        now_at="long long", pings=list,
+        now_at="long long",
     )
-    cpdef list collect_due_pings(self, long long wall_ms, long long interval_s, int worker_index,
+    cpdef PingBatch collect_due_pings(self, long long wall_ms, long long interval_s, int worker_index,
         int worker_count,
                    bytes call_id)
     cdef int _begin_ping_cycle(self, long long cycle_number) except -1
     @cython.locals(offset=Py_ssize_t, _=Py_ssize_t)
     cdef _queue_pings_of_aor(
-        self, bytes aor, bytes payload, long long now, long long interval, bytes call_id, list pings
+        self, bytes aor, bytes payload, long long now, long long interval
     )
     @cython.locals(aor=bytes, payload=bytes, heads=bytes, head_at=Py_ssize_t)
     cdef int _queue_pings_up_to_bucket(
-        self, long long end_bucket, long long now, long long interval, bytes call_id, list pings
+        self, long long end_bucket, long long now, long long interval, bytes call_id
     ) except -1
     cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
-    @cython.locals(socket=bytes, contact=bytes, received=bytes,
-                   address=Address, ping_id="unsigned int", missed=int, listener=int, counts_misses=bint)
-    cdef _queue_ping(
-        self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id, list pings
-    )
+    @cython.locals(text=bytes, start=int, end=int, node=int, ping_id="unsigned int", missed=int, counts_misses=bint,
+                   is_unresponsive=bint)
+    cdef _queue_ping(self, bytes aor, bytes payload, Py_ssize_t offset, long long now)
+    @cython.locals(missed=int)
+    cdef int _count_ping(self, object ping_id, bint counts_misses, long long now) except -1
+    cdef _select_socket(self, bytes socket)
     @cython.locals(modified="long long", expires="long long")
-    cdef bint _on_unresponsive(self, bytes aor, bytes contact, bytes payload, Py_ssize_t offset,
+    cdef bint _on_unresponsive(self, bytes aor, object ping_id, bytes payload, Py_ssize_t offset,
         int missed_pings,
                           long long now) except *
-    @cython.locals(ping_id_hex=bytes, draft=BytesBuilder)
-    cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int ping_id,
-        bytes call_id)
-    @cython.locals(short_id="unsigned int", foreign_ids=list)
+    @cython.locals(draft=BytesBuilder)
+    cdef _add_options(self, bytes payload, int contact_start, int contact_end, unsigned int ping_id)
+    @cython.locals(ping_id="long long", short_id=object, foreign_ids=list)
     cpdef list record_ping_responses(self, list ping_ids, long long wall_ms)
     cpdef bint on_response(self, bytes branch, long long wall_ms) except *

@@ -31,18 +31,25 @@ from proxy.registrar.layout import (
     SHARING_TAG_STRING_INDEX,
     SOCKET_STRING_INDEX,
 )
+from proxy.registrar.ping_batch import PingBatch
 from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX
-from proxy.registrar.record import binding_count, is_binding_live, read_binding_text_field
+from proxy.registrar.record import (
+    binding_count,
+    binding_text_field_equals,
+    is_binding_live,
+    offset_of_binding_string,
+    read_binding_text_field,
+)
 from proxy.registrar.second_flow import find_second_flow
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
-from proxy.sip.address import Address, parse_address, parse_ipv4_hostport
+from proxy.sip.address import Address
 from proxy.sip.bytes_builder import BytesBuilder
-from proxy.sip.scanner import hash_call_id
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32
     from proxy.sip.grammar import find_byte, slice_equals
+    from proxy.sip.scanner import fnv1a
 
 _PING_VIA_BRANCH_PREFIX = b"z9hG4bKnat"
 _BRANCH_PARAMETER = b";branch=" + _PING_VIA_BRANCH_PREFIX
@@ -54,27 +61,25 @@ _MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried
 _EXPIRES_FRACTION_UNTIL_OVERDUE = 0.99
 _MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _TYPICAL_RECORD_BYTES = 384
-_ping_buffer = BytesBuilder()
+_LAST_HEADERS = b">\r\nCall-ID: %b\r\nCSeq: %d OPTIONS\r\nContent-Length: 0\r\n\r\n"
+_HEX_DIGITS = b"0123456789abcdef"
+_PING_ID_MASK = 0xFFFF_FFFF
 
-NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
 
-
-def parse_ping_response(data: bytes) -> int:
+def parse_ping_response(data: bytes, size: int) -> int:
     """Recognise a response to a NAT keepalive ping without parsing it fully (fast path).
 
     Return the status code and the ping ID packed as `status << 32 | ping_id`, or -1 for any other
     datagram. This works only if the phone has copied our Via unchanged. Other responses are parsed
     and go to `NatPingScheduler.on_response`.
     """
-    if len(data) < _MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
+    if size < _MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
     line_end = find_byte(data, 12, _MIN_PING_RESPONSE_BYTES, ord("\n"))
-    offset = (
-        -1 if line_end < 0 else find_byte(data, line_end, min(len(data), line_end + _MIN_PING_RESPONSE_BYTES), ord(";"))
-    )
+    offset = -1 if line_end < 0 else find_byte(data, line_end, min(size, line_end + _MIN_PING_RESPONSE_BYTES), ord(";"))
     digits = offset + len(_BRANCH_PARAMETER)
     end = digits + 8
-    if offset < 0 or len(data) <= end or not slice_equals(data, offset, digits, _BRANCH_PARAMETER):
+    if offset < 0 or size <= end or not slice_equals(data, offset, digits, _BRANCH_PARAMETER):
         return -1
     if data[end] != ord(";") and data[end] != ord("\r"):
         return -1
@@ -95,16 +100,11 @@ def parse_ping_response(data: bytes) -> int:
     return status << 32 | number
 
 
-def _parse_udp_address(received: bytes) -> Address | None:
-    """Return the address from which a contact has registered; None for a connection."""
-    address: Address | None = parse_ipv4_hostport(received)
-    if address is not None:
-        return address
-    host, _, port = received.rpartition(b":")
-    try:
-        return parse_address(host, int(port)) if port.isdigit() else None
-    except (ValueError, OverflowError):  # a database row may hold an invalid address
-        return None
+def _add_ping_id(draft: BytesBuilder, ping_id: int) -> None:
+    digits = _HEX_DIGITS
+    draft.add_slice(_HEX_DIGITS, 0, 8)
+    for index in range(8):
+        draft.buffer[draft.length - 1 - index] = digits[ping_id >> 4 * index & 15]
 
 
 class NatPingScheduler:
@@ -128,6 +128,8 @@ class NatPingScheduler:
         self.cluster = cluster
         # `;node=` and this node's ID, if other nodes share our addresses
         self.via_node_parameter = b""
+        self._batch, self._last_headers = PingBatch(), b""
+        self._socket, self._listener, self._sent_by = b"", -1, b""  # those of the previous ping
         self.next_table_bucket = 0  # the next table bucket to ping
         self.last_run_at_ms = 0
         self.ping_cycle_number = 0
@@ -141,8 +143,8 @@ class NatPingScheduler:
 
     def collect_due_pings(
         self, wall_ms: int, interval_s: int, worker_index: int, worker_count: int, call_id: bytes
-    ) -> list[NatPing]:
-        """Return the NAT keepalive pings that this worker must send now.
+    ) -> PingBatch:
+        """Return the NAT keepalive pings that this worker must send now. The next call reuses the batch.
 
         Each contact is pinged every `interval_s` seconds. The location table is split into
         `worker_count` equal parts, and this worker pings the contacts in the part with the index
@@ -153,20 +155,21 @@ class NatPingScheduler:
         end_bucket = buckets * (worker_index + 1) // worker_count
         round_ms = interval_s * 1_000
         now_at = first_bucket + (end_bucket - first_bucket) * (wall_ms % round_ms) // round_ms
-        pings: list[NatPing] = []
+        self._batch.clear()
+        self._select_socket(b"")
         if (
             wall_ms - self.last_run_at_ms > _MAX_PING_CATCH_UP_MS
             or not first_bucket <= self.next_table_bucket <= end_bucket
         ):
             self.next_table_bucket = now_at
         elif wall_ms // round_ms != self.ping_cycle_number:
-            self._queue_pings_up_to_bucket(end_bucket, wall_ms // 1_000, interval_s, call_id, pings)
+            self._queue_pings_up_to_bucket(end_bucket, wall_ms // 1_000, interval_s, call_id)
             self.next_table_bucket = first_bucket
         if wall_ms // round_ms != self.ping_cycle_number:
             self._begin_ping_cycle(wall_ms // round_ms)
         self.last_run_at_ms = wall_ms
-        self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval_s, call_id, pings)
-        return pings
+        self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval_s, call_id)
+        return self._batch
 
     def _begin_ping_cycle(self, cycle_number: int) -> None:
         self.ping_cycle_number = cycle_number
@@ -174,25 +177,22 @@ class NatPingScheduler:
         self.unresponsive_in_previous_cycle = self.unresponsive_contacts
         self.unresponsive_contacts = {}
 
-    def _queue_pings_up_to_bucket(
-        self, end_bucket: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
-    ) -> None:
+    def _queue_pings_up_to_bucket(self, end_bucket: int, now: int, interval: int, call_id: bytes) -> None:
+        self._last_headers = _LAST_HEADERS % (call_id, self.ping_cycle_number)
         while self.next_table_bucket < end_bucket:
             self.next_table_bucket = self.table.next_used_bucket(self.next_table_bucket, end_bucket - 1)
             heads = self.table.prefetch_buckets(self.next_table_bucket, end_bucket, _TYPICAL_RECORD_BYTES)
             for head_at in range(0, len(heads), 4):
                 if get_u32(heads, head_at):
                     for aor, payload in self.table.scan_bucket(self.next_table_bucket):
-                        self._queue_pings_of_aor(aor, payload, now, interval, call_id, pings)
+                        self._queue_pings_of_aor(aor, payload, now, interval)
                 self.next_table_bucket += 1
 
-    def _queue_pings_of_aor(
-        self, aor: bytes, payload: bytes, now: int, interval: int, call_id: bytes, pings: list[NatPing]
-    ) -> None:
+    def _queue_pings_of_aor(self, aor: bytes, payload: bytes, now: int, interval: int) -> None:
         offset = HEADER_BYTES
         for _ in range(binding_count(payload)):
             if self._needs_ping(payload, offset, now, interval):
-                self._queue_ping(aor, payload, offset, now, call_id, pings)
+                self._queue_ping(aor, payload, offset, now)
             offset += BINDING_HEADER_BYTES
 
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
@@ -222,46 +222,64 @@ class NatPingScheduler:
             )
         )
 
-    def _queue_ping(
-        self, aor: bytes, payload: bytes, offset: int, now: int, call_id: bytes, pings: list[NatPing]
-    ) -> None:
-        """Append an OPTIONS ping for the binding at `offset` to the list `pings`.
+    def _queue_ping(self, aor: bytes, payload: bytes, offset: int, now: int) -> None:
+        """Add an OPTIONS ping for the binding at `offset` to the batch.
 
         The ping is sent from the socket on which the contact registered, because the phone's NAT
         would drop a ping from any other socket.
         """
-        socket = read_binding_text_field(payload, offset, SOCKET_STRING_INDEX)
-        contact = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
-        received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
-        # A peer that seems to have failed may be receiving the responses behind a broken link.
-        counts_misses = self.cluster is None or not self.cluster.has_adopted(
-            get_u16(payload, offset + ORIGIN_NODE_OFFSET)
-        )
-        if socket not in self.listeners and (flow := find_second_flow(payload, contact, now)) is not None:
-            socket, received, counts_misses = flow.socket, flow.received, False
-        listener = self.listeners.get(socket, -1)
-        if listener < 0 and (
-            self.cluster is None or self.cluster.local_node_id == get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+        if not binding_text_field_equals(payload, offset, SOCKET_STRING_INDEX, self._socket):
+            self._select_socket(read_binding_text_field(payload, offset, SOCKET_STRING_INDEX))
+        if self._listener >= 0:
+            text, start = payload, offset_of_binding_string(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
+            end = offset_of_binding_string(payload, offset, RECEIVED_ADDRESS_STRING_INDEX + 1)
+            # A peer that seems to have failed may be receiving the responses behind a broken link.
+            node = get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+            counts_misses = self.cluster is None or not self.cluster.has_adopted(node)
+        else:
+            text = self._select_other_socket(payload, offset, now)
+            start, end, counts_misses = 0, len(text), False
+        if self._listener < 0 or not self._batch.begin_entry(self._listener, text, start, end):
+            return  # connections have their own keepalive
+        ping_id = 31 * fnv1a(aor, 0, len(aor)) + fnv1a(text, start, end)
+        start = offset_of_binding_string(payload, offset, CONTACT_STRING_INDEX)
+        end = offset_of_binding_string(payload, offset, CONTACT_STRING_INDEX + 1)
+        ping_id = 31 * ping_id + fnv1a(payload, start, end) & _PING_ID_MASK
+        missed = self._count_ping(ping_id, counts_misses, now)
+        is_unresponsive = missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET) != 0
+        if not (
+            counts_misses and is_unresponsive and self._on_unresponsive(aor, ping_id, payload, offset, missed, now)
         ):
-            listener, counts_misses = self._find_readdressed_listener(socket), False
-        address = None if listener < 0 else _parse_udp_address(received)
-        if address is None:  # connections have their own keepalive
-            return
-        ping_id = hash_call_id(aor + received + contact)
+            self._add_options(payload, start, end, ping_id)
+
+    def _count_ping(self, ping_id: int, counts_misses: bool, now: int) -> int:
+        """Count a ping as missed until its response arrives, and return how many were missed before it."""
         missed = self.missed_pings_in_previous_cycle.pop(ping_id, 0)
         if now < self.ignores_misses_until:
             missed = min(missed, _MAX_MISSED_PINGS - 1)
         self.missed_ping_counts[ping_id] = missed + 1 if counts_misses else 1
-        if counts_misses and (missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET)):
-            self.unresponsive_contacts[ping_id] = (aor, contact, received)
-            if self._on_unresponsive(aor, contact, payload, offset, missed, now):
-                return
-        if self.advertised_addresses:
-            socket = self.advertised_addresses[listener].hostport
-        pings.append((self._build_options(contact, socket, ping_id, call_id), address, listener))
+        return missed
 
-    def _find_readdressed_listener(self, socket: bytes) -> int:
-        """Return the listener behind NAT that has the port and IP version of a former one, or -1.
+    def _select_socket(self, socket: bytes) -> None:
+        self._socket, self._listener = socket, self.listeners.get(socket, -1)
+        is_advertised = self._listener >= 0 and len(self.advertised_addresses) > 0
+        self._sent_by = self.advertised_addresses[self._listener].hostport if is_advertised else socket
+
+    def _select_other_socket(self, payload: bytes, offset: int, now: int) -> bytes:
+        """Select a socket for a binding whose own is not among our listeners, and return the address to ping."""
+        received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
+        flow = find_second_flow(payload, read_binding_text_field(payload, offset, CONTACT_STRING_INDEX), now)
+        if flow is not None:
+            self._select_socket(flow.socket)
+            received = flow.received
+        if self._listener < 0 and (
+            self.cluster is None or self.cluster.local_node_id == get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+        ):
+            self._select_socket(self._find_readdressed_listener(self._socket))
+        return received
+
+    def _find_readdressed_listener(self, socket: bytes) -> bytes:
+        """Return the listener behind NAT that has the port and IP version of a former one; empty if there is none.
 
         A restarted container has a new local address, but the phones still see the advertised one.
         """
@@ -269,11 +287,11 @@ class NatPingScheduler:
         for name, listener in self.listeners.items() if self.advertised_addresses else ():
             is_similar = name.endswith(port) and name.startswith(b"[") == socket.startswith(b"[")
             if is_similar and self.advertised_addresses[listener].hostport != name:
-                return listener
-        return -1
+                return name
+        return b""
 
     def _on_unresponsive(
-        self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed_pings: int, now: int
+        self, aor: bytes, ping_id: int, payload: bytes, offset: int, missed_pings: int, now: int
     ) -> bool:
         """Handle a contact that has missed NAT keepalive pings; return True if it was removed.
 
@@ -284,6 +302,8 @@ class NatPingScheduler:
         modified = get_u32(payload, offset + MODIFIED_TIME_OFFSET)
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
         received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
+        contact = read_binding_text_field(payload, offset, CONTACT_STRING_INDEX)
+        self.unresponsive_contacts[ping_id] = (aor, contact, received)
         is_overdue = expires != 0 and now > modified + (expires - modified) * _EXPIRES_FRACTION_UNTIL_OVERDUE
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
@@ -294,30 +314,24 @@ class NatPingScheduler:
                 self.location_editor.set_contact_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
-    def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
-        """Build an OPTIONS ping whose branch carries `ping_id`."""
-        ping_id_hex = b"%08x" % ping_id
-        draft = _ping_buffer
-        draft.reset()
+    def _add_options(self, payload: bytes, contact_start: int, contact_end: int, ping_id: int) -> None:
+        """Complete the batch's current entry with an OPTIONS whose branch carries `ping_id`."""
+        draft = self._batch.builder
         draft.add(b"OPTIONS ")
-        draft.add(contact)
+        draft.add_slice(payload, contact_start, contact_end)
         draft.add(b" SIP/2.0\r\nVia: SIP/2.0/UDP ")
-        draft.add(socket)
+        draft.add(self._sent_by)
         draft.add(self.via_node_parameter)
         draft.add(b";branch=z9hG4bKnat")
-        draft.add(ping_id_hex)
+        _add_ping_id(draft, ping_id)
         draft.add(b";rport\r\nMax-Forwards: 70\r\nFrom: <sip:")
-        draft.add(socket)
+        draft.add(self._sent_by)
         draft.add(b">;tag=")
-        draft.add(ping_id_hex)
+        _add_ping_id(draft, ping_id)
         draft.add(b"\r\nTo: <")
-        draft.add(contact)
-        draft.add(b">\r\nCall-ID: ")
-        draft.add(call_id)
-        draft.add(b"\r\nCSeq: ")
-        draft.add_number(self.ping_cycle_number)
-        draft.add(b" OPTIONS\r\nContent-Length: 0\r\n\r\n")
-        return draft.to_bytes()
+        draft.add_slice(payload, contact_start, contact_end)
+        draft.add(self._last_headers)
+        self._batch.end_entry()
 
     def on_response(self, branch: bytes, wall_ms: int) -> bool:
         """Handle a response by its Via branch; return True if it is for a NAT ping.
@@ -344,7 +358,7 @@ class NatPingScheduler:
         """
         foreign_ids: list[int] = []
         for ping_id in ping_ids:
-            short_id = ping_id & 0xFFFFFFFF
+            short_id = ping_id & _PING_ID_MASK
             if self.missed_ping_counts.pop(short_id, 0) + self.missed_pings_in_previous_cycle.pop(short_id, 0) == 0:
                 foreign_ids.append(short_id)
                 continue

@@ -20,15 +20,18 @@ cdef class Address:
 
 
 cdef dict _cache_by_text
-cdef dict _cache_by_sockaddr
-cdef list _recent_address_cache
+cdef list _cache_by_sockaddr
+cdef unsigned int _slot_hashes[8192]  # twice _MAX_CACHED_ADDRESSES
+cdef unsigned int _MAX_CACHED_ADDRESSES, _HASH_MULTIPLIER, _HASH_MASK
 cdef bytearray _ipv4_sockaddr_buffer
 
 @cython.locals(address=Address, text=bytes, raw=bytes)
 cpdef Address parse_address(bytes host, int port)
-@cython.locals(raw="unsigned char *", address=Address, index=int, byte=int, number=int, start=int, offset=int)
+@cython.locals(index=int, byte=int, number=int, offset=int)
+cdef int pack_ipv4_sockaddr(const unsigned char *text, int start, int end, unsigned char *raw, Py_ssize_t at) noexcept
+@cython.locals(raw="unsigned char *", address=Address, start=int)
 cpdef Address parse_ipv4_hostport(bytes hostport)
-@cython.locals(address=Address, slot="unsigned int", p="const unsigned char *", size=Py_ssize_t)
+@cython.locals(address=Address, slot=int, key="unsigned int", word=int, p="const unsigned char *", index=Py_ssize_t)
 cpdef Address address_from_sockaddr(bytes raw)
 cpdef Address address_with_transport(
     Address address, int transport, unsigned long long flow=*, bytes name=*

@@ -21,8 +21,7 @@ _SOCKADDR_IN_STRUCT = struct.Struct("=H6B8x")
 _ipv4_sockaddr_buffer = bytearray(struct.pack("=H14x", _AF_INET))
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
-_DECIMAL_TEXT_BY_OCTET = tuple(b"%d" % number for number in range(256))
-_OCTET_BY_TEXT = {text: number for number, text in enumerate(_DECIMAL_TEXT_BY_OCTET)}
+_OCTET_BY_TEXT = {b"%d" % number: number for number in range(256)}
 _IPV6_ZERO_RUN_TEXTS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 # A full cache is cleared. It holds only recent peers, because an entry for every phone would take tens of megabytes
@@ -30,9 +29,11 @@ _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 _MAX_CACHED_ADDRESSES = 4_096
 
 _cache_by_text: dict[tuple[bytes, int], Address] = {}
-_cache_by_sockaddr: dict[bytes, Address] = {}
-# front cache that avoids hashing the bytes
-_recent_address_cache: list[Address | None] = [None] * 256
+_cache_by_sockaddr: list[Address | None] = [None] * _MAX_CACHED_ADDRESSES
+_HASH_MULTIPLIER = 1_540_483_477
+_HASH_MASK = 0xFFFF_FFFF
+if not cython.compiled:  # for each slot of that cache: the hash of its address, and that of its last miss
+    _slot_hashes = [0] * (2 * _MAX_CACHED_ADDRESSES)
 
 
 @cython.no_gc
@@ -123,26 +124,38 @@ def parse_address(host: bytes, port: int) -> Address:
     return address
 
 
-def parse_ipv4_hostport(hostport: bytes) -> Address | None:
-    """Return the UDP address for a unicast `a.b.c.d:port` without leading zeros; None for any other text.
+def pack_ipv4_sockaddr(text: bytes, start: int, end: int, raw: bytearray, at: int) -> int:
+    """Write the `a.b.c.d:port` in `text[start:end]` to the sockaddr_in at `raw[at:]`, and return where the port starts.
 
-    It bypasses the caches, which cost more than they save for a caller that visits every registered phone in turn.
+    Return 0 for any other text, also for leading zeros and for an address that is not unicast.
     """
-    raw, offset, start, number = _ipv4_sockaddr_buffer, 4, 0, 0
-    for index in range(len(hostport)):
-        byte = hostport[index]
+    offset, number = 4, 0
+    for index in range(start, end):
+        byte = text[index]
         if ord("0") <= byte <= ord("9") and (number or index == start) and number <= 0xFFFF:
             number = 10 * number + byte - ord("0")
         elif offset < 8 and byte == (ord(":") if offset == 7 else ord(".")) and index > start and number <= 0xFF:
-            raw[offset] = number
+            raw[at + offset] = number
             offset, start, number = offset + 1, index + 1, 0
         else:
-            return None
-    if offset != 8 or not 0 < number <= 0xFFFF or not 0 < raw[4] < 224:
+            return 0
+    if offset != 8 or not 0 < number <= 0xFFFF or not 0 < raw[at + 4] < 224:
+        return 0
+    raw[at + 2], raw[at + 3] = number >> 8, number & 0xFF
+    return start
+
+
+def parse_ipv4_hostport(hostport: bytes) -> Address | None:
+    """Return the UDP address for a unicast `a.b.c.d:port` without leading zeros; None for any other text.
+
+    It bypasses the caches, which cost more than they save for a caller that visits thousands of phones in turn.
+    """
+    raw = _ipv4_sockaddr_buffer
+    start = pack_ipv4_sockaddr(hostport, 0, len(hostport), raw, 0)
+    if not start:
         return None
-    raw[2], raw[3] = number >> 8, number & 0xFF
     address = Address.__new__(Address)
-    address.host, address.port, address.sockaddr = hostport[: start - 1], number, bytes(raw[:16])
+    address.host, address.port, address.sockaddr = hostport[: start - 1], raw[2] << 8 | raw[3], bytes(raw[:16])
     address.is_v6, address.is_unicast, address.transport, address.flow = False, True, UDP, 0
     address.hostport = address.hostport_with_uri_params = hostport
     address.via_rport_received_params = b"=" + hostport[start:] + b";received=" + address.host
@@ -151,24 +164,22 @@ def parse_ipv4_hostport(hostport: bytes) -> Address | None:
 
 
 def address_from_sockaddr(raw: bytes) -> Address:
-    """Return the cached `Address` for a raw sockaddr; raise ValueError if invalid."""
-    p = raw
-    size = len(raw)
-    if size < 16:
-        return _build_address(raw)  # raises ValueError
-    # Hash the port and the last bytes of the IPv4 or IPv6 host.
-    slot = (p[3] + 31 * p[2] + 7 * p[7] + 113 * p[6] + 13 * p[size - 5]) & 255
-    address = _recent_address_cache[slot]
+    """Return the `Address` for a raw sockaddr; raise ValueError if invalid.
+
+    An address replaces a cached one only on its second use, so that phones that rarely send do not evict the gateways.
+    """
+    p, key = raw, 0
+    for index in range(0, len(raw) - 3, 4):
+        word = p[index] ^ p[index + 1] << 8 ^ p[index + 2] << 16 ^ p[index + 3] << 23
+        key = (key ^ key >> 15 ^ word) * _HASH_MULTIPLIER & _HASH_MASK
+    slot = (key >> 16) % _MAX_CACHED_ADDRESSES
+    address = _cache_by_sockaddr[slot] if _slot_hashes[2 * slot] == key else None
     if address is not None and address.sockaddr == raw:
         return address
-    address = _cache_by_sockaddr.get(raw)
-    if address is not None:
-        _recent_address_cache[slot] = address
-        return address
     address = _build_address(raw)
-    if len(_cache_by_sockaddr) >= _MAX_CACHED_ADDRESSES:
-        _cache_by_sockaddr.clear()
-    _cache_by_sockaddr[raw] = _recent_address_cache[slot] = address
+    if _slot_hashes[2 * slot] == 0 or _slot_hashes[2 * slot + 1] == key:
+        _cache_by_sockaddr[slot], _slot_hashes[2 * slot] = address, key
+    _slot_hashes[2 * slot + 1] = key
     return address
 
 
@@ -232,8 +243,7 @@ def _build_address(raw: bytes) -> Address:
     address = Address.__new__(Address)
     if family == _AF_INET and len(raw) >= 16:
         address.is_v6 = False
-        texts = _DECIMAL_TEXT_BY_OCTET
-        address.host = b".".join((texts[raw[4]], texts[raw[5]], texts[raw[6]], texts[raw[7]]))
+        address.host = b"%d.%d.%d.%d" % (raw[4], raw[5], raw[6], raw[7])
         address.sockaddr = raw[:8] + b"\0\0\0\0\0\0\0\0"
         tail = raw[16:]
         address.is_unicast = 0 < raw[4] < 224 or (raw[4] >= 240 and raw[4:8] != b"\xff\xff\xff\xff")
@@ -249,16 +259,15 @@ def _build_address(raw: bytes) -> Address:
     else:
         raise ValueError("not a sockaddr_in or sockaddr_in6")
     address.port = raw[2] << 8 | raw[3]
-    port = b"%d" % address.port
-    address.hostport = bracketed + b":" + port
+    address.hostport = b"%b:%d" % (bracketed, address.port)
     # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
-    address.via_rport_received_params = b"=" + port + b";received=" + address.host
+    address.via_rport_received_params = b"=%d;received=%b" % (address.port, address.host)
     address.hostport_with_uri_params = address.hostport
     address.transport = UDP
     address.flow = 0
     address.tls_server_name = b""
     address.via_flow_param = b""
-    if len(tail) >= _TRANSPORT_AND_FLOW_ID_STRUCT.size:
+    if tail and len(tail) >= _TRANSPORT_AND_FLOW_ID_STRUCT.size:
         _parse_transport_suffix(address, tail)
     return address
 

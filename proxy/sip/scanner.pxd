@@ -31,4 +31,4 @@ cpdef unsigned int datagram_call_id_hash(bytes data) except? 0
 cdef unsigned int hash_call_id_in_header(Bytes data, int start, int end) noexcept
 cpdef unsigned int hash_call_id(bytes call_id) except? 0
 @cython.locals(i=int, value="unsigned int")
-cdef unsigned int _fnv1a(Bytes data, int start, int end) noexcept
+cdef unsigned int fnv1a(Bytes data, int start, int end) noexcept

@@ -128,7 +128,7 @@ def datagram_call_id_hash(data: bytes) -> int:
     span = find_call_id_offsets(data)
     if span < 0:
         return 0
-    return _fnv1a(data, span >> 16, span & 0xFFFF)
+    return fnv1a(data, span >> 16, span & 0xFFFF)
 
 
 def hash_call_id_in_header(data: bytes, start: int, end: int) -> int:
@@ -139,15 +139,16 @@ def hash_call_id_in_header(data: bytes, start: int, end: int) -> int:
     if not cython.compiled:
         data += b"\0"
     span = _call_id_value_span(data, start, end)
-    return 0 if span < 0 else _fnv1a(data, span >> 16, span & 0xFFFF)
+    return 0 if span < 0 else fnv1a(data, span >> 16, span & 0xFFFF)
 
 
 def hash_call_id(call_id: bytes) -> int:
     """Return the 32-bit FNV-1a hash of a Call-ID value."""
-    return _fnv1a(call_id, 0, len(call_id))
+    return fnv1a(call_id, 0, len(call_id))
 
 
-def _fnv1a(data: bytes, start: int, end: int) -> int:
+def fnv1a(data: bytes, start: int, end: int) -> int:
+    """Return the 32-bit FNV-1a hash of `data[start:end]`."""
     value = _FNV_OFFSET
     i = start
     while i + 4 <= end:  # unrolled: more than twice as fast

@@ -99,7 +99,10 @@ class DatagramSocket(BatchSocket):
                 self.listener, source, data
             ):
                 continue
-            if dispatch.received_keepalive_responses is not None and (pong := parse_ping_response(data)) >= 0:
+            if (
+                dispatch.received_keepalive_responses is not None
+                and (pong := parse_ping_response(data, len(data))) >= 0
+            ):
                 dispatch.received_keepalive_responses.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)

@@ -15,7 +15,9 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memset
 
 from proxy.registrar.nat_pings cimport parse_ping_response
+from proxy.registrar.ping_batch cimport SOCKADDR_OFFSET, SOCKADDR_SIZE_OFFSET, PingBatch
 from proxy.shm.flood_guard cimport FloodGuard
+from proxy.shm.packed cimport get_u16, get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash, can_any_worker_handle_request
 from proxy.transaction.layer cimport Transaction
@@ -311,15 +313,19 @@ cdef class DatagramSocket(BatchSocket):
                 self.incoming[i].msg_len
             ):
                 continue
+            if ping_responses is not None:  # anycast nodes mark their Via, so that it is not recognised here
+                ping_response = parse_ping_response(
+                    <const unsigned char *>self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
+                )
+                if ping_response >= 0:
+                    ping_responses.append(ping_response)
+                    continue
             data = PyBytes_FromStringAndSize(
                 self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
             )
             if anycast is not None and anycast.forward_if_owned_by_other_node(
                 self.listener, self.source_of(i), data
             ):
-                continue
-            if ping_responses is not None and (ping_response := parse_ping_response(data)) >= 0:
-                ping_responses.append(ping_response)
                 continue
             source = self.source_of(i)
             if should_spread or not can_any_worker_handle_request(data):
@@ -414,6 +420,26 @@ cdef class DatagramSocket(BatchSocket):
                 self.last_send_errno = errno
                 failed_entries.append(outbox[position])
                 position += 1
+
+    cpdef int send_pings(self, PingBatch pings) except -1:
+        cdef unsigned char *entries = pings.builder.buffer
+        cdef Py_ssize_t start, offset = pings.unsent_offset
+        cdef int _, count = 0
+        cdef msghdr *header
+        while count < MAX_DATAGRAMS_PER_READ and pings.listener_at(offset) == self.listener:
+            header = &self.outgoing[count].msg_hdr
+            header.msg_name = entries + offset + SOCKADDR_OFFSET
+            header.msg_namelen = get_u16(entries, offset + SOCKADDR_SIZE_OFFSET)
+            header.msg_control, header.msg_controllen = NULL, 0
+            header.msg_iov, header.msg_iovlen = &self.out_iovecs[count], 1
+            start = offset + SOCKADDR_OFFSET + header.msg_namelen
+            offset += get_u32(entries, offset)
+            self.out_iovecs[count].iov_base, self.out_iovecs[count].iov_len = entries + start, offset - start
+            count += 1
+        count = max(sendmmsg(self.fd, self.outgoing, count, MSG_DONTWAIT), 0)
+        for _ in range(count):
+            pings.unsent_offset += get_u32(entries, pings.unsent_offset)
+        return count
 
     cdef int load(self, list outbox, Py_ssize_t position, Py_ssize_t end) except -1:
         """Fill the sendmmsg() headers from the outbox entries, and return how many were filled.

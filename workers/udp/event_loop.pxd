@@ -67,7 +67,7 @@ cdef class WorkerEventLoop:
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
     cdef readonly list deferred_callbacks
-    cdef public object background_step
+    cdef readonly dict background_steps
     @cython.locals(other_events=list, now=double)
     cpdef list run_until_heartbeat_or_control_event(self, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,

@@ -107,8 +107,8 @@ class WorkerEventLoop:
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
         self.deferred_callbacks: list[Callable[[], None]] = []  # called once, at the end of the iteration
-        # long work in slices: called in each iteration, without sleeping in between, until it returns False
-        self.background_step: Callable[[], bool] | None = None
+        # Long work in slices, by owner. Each iteration calls one, without sleeping in between, until it returns False.
+        self.background_steps: dict[object, Callable[[], bool]] = {}
         self.flood_guard: FloodGuard | None = None
         self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
         self.next_timeout_check_at = 0.0  # iterations may be much more frequent
@@ -177,7 +177,7 @@ class WorkerEventLoop:
         self._report_queue_delay(received_ns)
         if (
             count
-            and not (batch or inbox_batch or self.ready_read_handlers or self.background_step)
+            and not (batch or inbox_batch or self.ready_read_handlers or self.background_steps)
             and self.worker.now < self.last_timers_run_at + _TIMER_SLACK_S
         ):
             self.last_received_at = self.last_iteration_at
@@ -375,9 +375,11 @@ class WorkerEventLoop:
                 self.transaction_layer.timers.fire_due(now)
             if self.active_dns_lookups or self.waiting_lookups_by_dns_query:
                 self.resolver.process_timeouts()
-            if self.background_step is not None:
-                step, self.background_step = self.background_step, None  # an exception ends the work
-                self.background_step = step if step() else None
+            if self.background_steps:
+                owner = next(iter(self.background_steps))
+                step = self.background_steps.pop(owner)  # an exception ends the work
+                if step():
+                    self.background_steps[owner] = step
             if now >= self.next_timeout_check_at:
                 self.next_timeout_check_at = now + _TIMEOUT_CALLBACK_INTERVAL_S
                 for check_timeouts in self.timeout_check_callbacks:
@@ -493,7 +495,7 @@ class WorkerEventLoop:
 
     def poll_timeout_s(self) -> float:
         """Return how long the worker may sleep, in seconds."""
-        if self.transaction_layer.outbox or self.deferred_callbacks or self.background_step is not None:
+        if self.transaction_layer.outbox or self.deferred_callbacks or self.background_steps:
             return 0.0
         wait_s = self.max_next_sleep_s
         now = self.poller.monotonic()

@@ -1,5 +1,6 @@
 cimport cython
 from libc.stdint cimport int64_t
+from proxy.registrar.ping_batch cimport PingBatch
 from proxy.shm.flood_guard cimport FloodGuard
 from workers.udp.dispatch cimport CallToWorkerDispatcher
 
@@ -21,3 +22,4 @@ cdef class BatchSocket:
         int limit
     ) except -1
     cpdef send(self, list outbox, list failed_entries)
+    cpdef int send_pings(self, PingBatch pings) except -1

@@ -15,6 +15,7 @@ import cython
 if TYPE_CHECKING:
     import select
 
+    from proxy.registrar.ping_batch import PingBatch
     from proxy.shm.flood_guard import FloodGuard
     from proxy.transaction.layer import QueuedOutgoingDatagram
     from workers.udp.dispatch import CallToWorkerDispatcher
@@ -73,6 +74,10 @@ class BatchSocket:
     def send(self, outbox: list[QueuedOutgoingDatagram], failed_entries: list[QueuedOutgoingDatagram]) -> None:
         """Send `outbox`, and append the entries that fail permanently to `failed_entries`."""
         raise NotImplementedError
+
+    def send_pings(self, pings: PingBatch) -> int:
+        """Send the next pings of a batch that are for this listener, and return their number; 0 after an error."""
+        return 0  # plain Python leaves them to `send`
 
     def discard_queued(self) -> int:
         """Discard the queued datagrams and return their number."""

@@ -14,9 +14,12 @@ from proxy.limits.counters import (
     DATAGRAMS_DROPPED_BY_KERNEL,
     NAT_PINGS,
     RESPONSES_RECEIVED,
+    SENT_DATAGRAMS,
 )
+from proxy.limits.measures import BASE_COLUMN_OF_REQUESTS_SENT, COUNTED_SIP_METHODS
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.nat_pings import NatPingScheduler
+from proxy.registrar.ping_batch import PingBatch
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
 TICK_INTERVAL_S: Final = 0.5  # the responses of one tick arrive together, and share their wake-ups
 # Fewer than a loop iteration reads, so that the responses cannot pile up. A message waits for one slice at most.
 _PINGS_PER_SLICE: Final = 32
+_OPTIONS_SENT: Final = BASE_COLUMN_OF_REQUESTS_SENT + COUNTED_SIP_METHODS.index("OPTIONS")
 _MAX_SLICE_MS: Final = 1_000  # of the schedule; the scheduler takes a longer step for a pause
 _MAX_LAG_MS: Final = 2_000  # pings that are later wait for the next round
 PING_RESPONSES_PER_IPC_MESSAGE: Final = 4_096  # ping numbers per internal message
@@ -62,9 +66,9 @@ class NatPinger:
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
-        interval = self.process_context.config.nat.ping
         if now < self.next_tick_at:
             return
+        interval = self.process_context.config.nat.ping
         self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.process_context.tables.worker_table.serving_slots()
         # while tracing, responses must take the normal path to be seen
@@ -75,7 +79,7 @@ class NatPinger:
         )
         if responses:
             self._on_keepalive_responses(responses, workers)
-        aor_count = self.worker.registrar.location_table.count
+        aor_count = self.worker.registrar.location_table.approximate_count
         if not interval or not aor_count:
             return
         if self.process_context.index not in workers:
@@ -92,18 +96,30 @@ class NatPinger:
         send_slice = partial(
             self._send_slice, self.worker.wall_ms, slice_ms, (interval, position, len(workers), call_id)
         )
-        self._loop.background_step = send_slice if send_slice() else None
+        self._loop.background_steps.pop(self, None)
+        if send_slice():
+            self._loop.background_steps[self] = send_slice
 
     def _send_slice(self, until_ms: int, slice_ms: int, schedule: tuple[int, int, int, bytes]) -> bool:
         """Send the pings of the next `slice_ms` of the schedule; return True if more are due before `until_ms`."""
         sent_until_ms = self.ping_scheduler.last_run_at_ms
         end_ms = sent_until_ms + slice_ms if slice_ms < until_ms - sent_until_ms <= _MAX_LAG_MS else until_ms
         due = self.ping_scheduler.collect_due_pings(end_ms, *schedule)
-        send = self.worker.transaction_layer.send_stateless
-        for ping in due:
-            send(*ping)
-        self.worker.counters.add(NAT_PINGS, len(due))
+        self.worker.counters.add(NAT_PINGS, due.count)
+        if self.traffic_stats.sip_trace_tap is None:
+            self._send_directly(due)
+        if due.unsent_offset < due.end_offset:  # the outbox traces, waits for a full socket, and logs errors
+            for datagram, address, listener in due:
+                self.worker.transaction_layer.send_stateless(datagram, address, listener)
         return end_ms < until_ms
+
+    def _send_directly(self, pings: PingBatch) -> None:
+        """Send from the batch's buffer, up to the first error."""
+        while (sock := self._loop.socket_by_listener.get(pings.listener_at(pings.unsent_offset))) is not None:
+            if not (count := sock.send_pings(pings)):
+                return
+            self.worker.counters.add(SENT_DATAGRAMS, count)
+            self.worker.counters.add(_OPTIONS_SENT, count)
 
     def _count_dropped_datagrams(self) -> int:
         counters = self.worker.counters

@@ -66,6 +66,7 @@ from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
 from workers.udp.dns_store import LastKnownDnsResults
+from workers.udp.due_dialogs import DueDialogs
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.garbage import CycleCollector, MemoryGuard, run_with_memory_reserve
 from workers.udp.gateways import GatewayConfigUpdater
@@ -380,7 +381,7 @@ class UdpWorker:
             or SqlOnlyLocationClient in worker.features
             or (delayed is not None and delayed.queue)
             or (worker.dialog_tracker is not None and worker.dialog_tracker.store.commit_retry_queue)
-            or (config.nat.ping and table.count)
+            or (config.nat.ping and table.approximate_count)
         )
         if is_busy:
             return HEARTBEAT_INTERVAL_S
@@ -457,6 +458,8 @@ class UdpWorker:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
         tracker = self.worker_context.dialog_tracker
         if tracker is not None:
+            handlers, message_type = self.worker_context.internal_message_handlers, InternalMessage.DIALOG_TIMER_EXPIRED
+            handlers[message_type] = DueDialogs(self.loop, handlers[message_type]).add
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(partial(self.dialog_state_logger.enable_if_debug_level, tracker))
         if (profiles := self.process_context.tables.dialog_profiles) is not None:

@@ -10,7 +10,8 @@ from proxy.constants import TCP
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import FLAG_BEHIND_NAT
 from proxy.registrar.lookup import lookup
-from proxy.registrar.nat_pings import NatPing, NatPingScheduler, parse_ping_response
+from proxy.registrar.nat_pings import NatPingScheduler, parse_ping_response
+from proxy.registrar.ping_batch import NatPing
 from proxy.registrar.push import PushRules
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport, parse_address
@@ -41,6 +42,10 @@ class Round:
                     continue
                 assert self.pings.on_response(parse(datagram).branch, self.now_ms)
         return sent
+
+
+def recognise(response):
+    return parse_ping_response(response, len(response))
 
 
 def add(registrar: Registrar, aor: bytes, **more: object) -> None:
@@ -250,12 +255,12 @@ def ping_response(status: bytes = b"299", number: bytes = b"0fffff2a", end: byte
 
 def test_ping_response_is_recognized_by_its_branch():
     ping_id = 299 << 32 | 0x0FFFFF2A
-    assert parse_ping_response(ping_response()) == ping_id
-    assert parse_ping_response(ping_response(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
-    assert parse_ping_response(ping_response(b"100")) == 100 << 32 | 0x0FFFFF2A
-    assert parse_ping_response(ping_response().replace(b"Knat", b"Kcat")) == -1
-    assert parse_ping_response(ping_response().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
-    assert {parse_ping_response(ping_response()[:end]) for end in range(len(ping_response()))} == {-1, ping_id}
+    assert recognise(ping_response()) == ping_id
+    assert recognise(ping_response(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
+    assert recognise(ping_response(b"100")) == 100 << 32 | 0x0FFFFF2A
+    assert recognise(ping_response().replace(b"Knat", b"Kcat")) == -1
+    assert recognise(ping_response().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
+    assert {recognise(ping_response()[:end]) for end in range(len(ping_response()))} == {-1, ping_id}
 
 
 @pytest.mark.parametrize(
@@ -271,7 +276,7 @@ def test_ping_response_is_recognized_by_its_branch():
     ],
 )
 def test_bytes_accepted_in_a_ping_response(part, form, accepted):
-    each = [parse_ping_response(ping_response(**{part: form % bytes([byte])})) for byte in range(256)]
+    each = [recognise(ping_response(**{part: form % bytes([byte])})) for byte in range(256)]
     assert bytes(byte for byte in range(256) if each[byte] >= 0) == accepted
 
 

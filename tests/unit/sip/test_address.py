@@ -75,11 +75,13 @@ def test_addresses_that_collide_in_the_cache_stay_distinct():
 
 
 def test_address_cache_is_limited_under_a_flood_of_new_sources():
-    cached = Address.parse(b"192.0.2.1", 5060)
-    assert Address.parse(b"192.0.2.1", 5060) is cached
-    for port in range(65_536):
-        Address.parse(b"11.12.13.14", port)
-    assert Address.from_sockaddr(cached.sockaddr) is not cached
+    raw = Address.from_sockaddr(Address.parse(b"192.0.2.1", 5060).sockaddr).sockaddr
+    cached = Address.from_sockaddr(raw)
+    flood = [Address.parse(b"11.12.13.14", port).sockaddr for port in range(65_536)]
+    assert Address.from_sockaddr(raw) is cached, "a source that sends once evicts no other"
+    for source in flood:
+        assert Address.from_sockaddr(source).sockaddr == Address.from_sockaddr(source).sockaddr == source
+    assert Address.from_sockaddr(raw) is not cached
     assert Address.parse(b"192.0.2.1", 5060) is not cached
 
 

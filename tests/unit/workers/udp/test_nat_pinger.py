@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from array import array
 from types import SimpleNamespace
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 
 from proxy.core.local_names import ServerIdentity
-from proxy.limits.counters import DATAGRAMS_DROPPED_AFTER_WORKER_STALL, DATAGRAMS_DROPPED_BY_KERNEL
+from proxy.limits.counters import DATAGRAMS_DROPPED_AFTER_WORKER_STALL, DATAGRAMS_DROPPED_BY_KERNEL, SENT_DATAGRAMS
 from proxy.limits.measures import BASE_COLUMN_OF_RESPONSES_RECEIVED, LOWEST_SIP_STATUS_CODE
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
@@ -19,6 +20,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.udp import nat_pinger
+from workers.udp.datagrams import DatagramSocket
 from workers.udp.nat_pinger import PING_RESPONSES_PER_IPC_MESSAGE, NatPinger
 from workers.udp.revision import build_server_identity
 from workers.udp.trace_tap import TraceTap
@@ -36,16 +38,18 @@ REGISTER = (
 class Harness:
     """Phones behind one NAT and the pinger of worker 0 of two."""
 
-    def __init__(self, context: ChildProcessContext, world: World) -> None:
+    def __init__(self, context: ChildProcessContext, world: World, nat: str = "198.51.100.7:5060") -> None:
         context.index, context.process_table_row = 0, 3
         self.context, self.world = context, world
         for n in range(PHONES):
-            self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
+            self.world.deliver(REGISTER % (n, n, n, n, n), address(nat))
         self.traffic = TrafficStats(world.counters)
         loop: Any = SimpleNamespace(
-            call_dispatcher=SimpleNamespace(received_keepalive_responses=None), traffic_stats=self.traffic
+            call_dispatcher=SimpleNamespace(received_keepalive_responses=None),
+            traffic_stats=self.traffic,
+            socket_by_listener={},
         )
-        self.loop, self.dispatch, loop.background_step = loop, loop.call_dispatcher, None
+        self.loop, self.dispatch, loop.background_steps = loop, loop.call_dispatcher, {}
         self.pinger = NatPinger(context, world.worker, loop)
 
     def pinged(self, seconds: int = INTERVAL) -> int:
@@ -56,13 +60,14 @@ class Harness:
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
             bursts.append(self.world.collect_sent_messages())
-            while step := self.loop.background_step:
-                self.loop.background_step = step if step() else None
+            while step := self.loop.background_steps.get(self.pinger):
+                if not step():
+                    self.loop.background_steps.clear()
                 bursts.append(self.world.collect_sent_messages())
         results, self.largest_burst = [ping for burst in bursts for ping in burst], max(map(len, bursts))
         self.responses = [result.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for result in results]
         self.listeners = {result.listener for result in results}
-        self.keepalive_responses = [parse_ping_response(response) for response in self.responses]
+        self.keepalive_responses = [parse_ping_response(response, len(response)) for response in self.responses]
         return len(results)
 
 
@@ -208,3 +213,22 @@ def test_draining_worker_has_no_share_of_the_pings(harness):
     harness.context.tables.worker_table.increment_command_number()
     harness.pinged()
     assert harness.pinged() == PHONES
+
+
+@pytest.mark.compiled
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_pings_leave_from_their_buffer_until_the_socket_fails(context, tmp_path_factory, host):
+    family, name = (socket.AF_INET6, "[::1]") if ":" in host else (socket.AF_INET, host)
+    with socket.socket(family, socket.SOCK_DGRAM) as server, socket.socket(family, socket.SOCK_DGRAM) as phones:
+        phones.bind((host, 0))
+        harness = Harness(context, World(tmp_path_factory.mktemp("world")), f"{name}:{phones.getsockname()[1]}")
+        harness.pinged()
+        count = harness.pinged()
+        expected = {
+            response.partition(b"CSeq")[0].replace(b"SIP/2.0 200 OK", b"OPTIONS") for response in harness.responses
+        }
+        harness.loop.socket_by_listener[0] = DatagramSocket(server.fileno(), 0)
+        assert harness.pinged() == 0
+        assert {phones.recv(2_000, socket.MSG_DONTWAIT).partition(b"CSeq")[0] for _ in range(count)} == expected
+        assert harness.world.counters.get(SENT_DATAGRAMS) == count > 0
+    assert harness.pinged() == count
