@@ -347,6 +347,13 @@ def test_the_core_imports_no_feature():
     assert [(one, each) for one in core for each in graph[one] if each.startswith(above)] == []
 
 
+def test_the_recommended_policy_api_does_not_import_the_first():
+    graph = import_graph(types=True)
+    assert "proxy.api.public.request" in graph["proxy.api.request"]
+    imported = {each for module in graph if module.startswith("proxy.api.public.") for each in graph[module]}
+    assert imported.isdisjoint({"proxy.api.request", "proxy.api.server"})
+
+
 def test_only_the_dialog_package_uses_record_offsets():
     offsets = set(re.findall(r"(?m)^\w+_OFFSET\b", (ROOT / "proxy/dialog/layout.py").read_text()))
     for path in sources():

@@ -1,4 +1,3 @@
-from proxy.features.home_nodes.forwarding cimport filter_reachable_bindings
-from proxy.features.policy_tools.ratelimit cimport check_rate_limit
+from proxy.api.public.server cimport create_public_server_api
 from proxy.sip.grammar cimport as_bytes, ensure_str
 from proxy.sip.uri cimport parse_uri

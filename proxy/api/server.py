@@ -1,35 +1,24 @@
-"""The part of the policy API that needs no request: `Server`, and the `every` decorator."""
+"""`Server` and `every` of the first policy API, an adapter over `sipherd.Server`, and the base of background tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
+from proxy.api.public.decorators import make_schedule
+from proxy.api.public.operations import find_contacts, is_logged, open_table, start_request, start_sql_query, write_log
+from proxy.api.public.server import create_public_server_api
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.runner import PolicyRunner, StrOrBytes
-from proxy.features.dialog_tracking.profiles import require_call_tracker
-from proxy.features.home_nodes.forwarding import filter_reachable_bindings
 from proxy.features.lookups.http_lookup import (
-    LOOKUPS_DISABLED,
-    HttpLookup,
-    HttpLookupClient,
     HttpResult,
-    failed_http_result,
-    format_http_headers,
-    validate_http_request,
 )
-from proxy.features.lookups.sql_query import PolicySqlClient, SqlChange, SqlParameterValue, SqlResult
+from proxy.features.lookups.sql_query import SqlChange, SqlParameterValue, SqlResult
 from proxy.features.policy_tools.dialplan import NumberTranslationResult
-from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.uac.policy_requests import (
-    OutgoingRequestParameters,
     OutgoingRequestResult,
-    PolicyRequestSender,
-    validate_request_spec,
 )
 from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_WITHOUT_AWAIT
 from proxy.registrar.lookup import Target
@@ -37,8 +26,6 @@ from proxy.script_tables.table import ScriptTable
 from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.uri import parse_uri
 
-MAX_JOB_INTERVAL_S = 2_592_000  # longest interval of a periodic job: 30 days
-LOG_LEVELS = ("debug", "info", "warning", "error")
 PeriodicJobFunction = Callable[[Any], Coroutine[Any, Any, None]]
 
 if TYPE_CHECKING:
@@ -52,16 +39,7 @@ def every(seconds: float, tag: str = "") -> Callable[[PeriodicJobFunction], Peri
 
     The job runs on every node or, with a sharing `tag`, only on the node that is active for it.
     """
-    if not 1 <= seconds <= MAX_JOB_INTERVAL_S:
-        raise ValueError(f"every() takes 1 to {MAX_JOB_INTERVAL_S} seconds, not {seconds!r}")
-
-    def decorate(function: PeriodicJobFunction) -> PeriodicJobFunction:
-        if not iscoroutinefunction(function):
-            raise TypeError(f"@every({seconds}) must decorate an `async def`")
-        function.every = seconds, tag  # type: ignore[attr-defined]
-        return function
-
-    return decorate
+    return make_schedule(seconds, tag)
 
 
 class Server(_Runner):
@@ -76,24 +54,18 @@ class Server(_Runner):
 
     def log(self, event: str, level: str = "info", **fields: object) -> None:
         """Write a log line; `event` is a constant phrase, and `fields` has the variable data."""
-        if self._is_logged(level):
-            getattr(self.worker.log, level)(event, **{**self.extra_log_fields(), **fields})
-
-    def _is_logged(self, level: str) -> bool:
-        """Return True if lines of `level` are logged; raise ValueError if it is unknown."""
-        if level not in LOG_LEVELS:
-            raise ValueError(f"level must be one of {', '.join(LOG_LEVELS)}, not {level}")
-        return self.worker.log.is_level_enabled(level)
+        if is_logged(self, level):
+            write_log(self, event, level, fields)
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the policy for up to five minutes, without blocking the worker."""
-        return MissingAwaitDetector("sleep", self.pause(seconds))
+        return create_public_server_api(self).sleep(seconds)
 
     def http_get(
         self, url: StrOrBytes, timeout: float = 1.0, *, headers: Mapping[str, str] | None = None
     ) -> Awaitable[HttpResult]:
         """Send an HTTP GET; await it for the `HttpResult`."""
-        return MissingAwaitDetector("http_get", self._start_http_lookup(ensure_str(url), None, "", timeout, headers))
+        return create_public_server_api(self).http_get(ensure_str(url), timeout, headers=headers)
 
     def http_post(
         self,
@@ -105,23 +77,9 @@ class Server(_Runner):
         headers: Mapping[str, str] | None = None,
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST; await it for the `HttpResult`."""
-        return self._start_http_lookup(ensure_str(url), as_bytes(body), ensure_str(content_type), timeout, headers)
-
-    def _start_http_lookup(
-        self, url: str, body: bytes | None, content_type: str, timeout: float, headers: Mapping[str, str] | None
-    ) -> AsyncOperation:
-        validate_http_request(url, body, content_type)
-        lines = format_http_headers(headers) if headers else ""
-        if body is not None:
-            self.ensure_worker_owns_request()
-        self.enforce_async_operation_limit()
-        worker = self.worker
-        if HttpLookupClient not in worker.features:
-            lookup = HttpLookup()
-            lookup.finish(failed_http_result(LOOKUPS_DISABLED))
-        else:
-            lookup = worker.features[HttpLookupClient].start_lookup(url, body, content_type, timeout, worker.now, lines)
-        return lookup
+        return create_public_server_api(self).http_post(
+            ensure_str(url), body, timeout, ensure_str(content_type), headers=headers
+        )
 
     def sql_query(
         self, statement: StrOrBytes, *, timeout: float = 1.0, **values: SqlParameterValue
@@ -131,17 +89,7 @@ class Server(_Runner):
         Each `:name` in the statement is bound to the keyword argument of that name. A failure is
         reported in the result.
         """
-        return self._start_sql_query(statement, values, timeout, False)
-
-    def _start_sql_query(
-        self, statement: StrOrBytes, values: dict[str, SqlParameterValue], timeout: float, is_typed: bool
-    ) -> Awaitable[SqlResult]:
-        if PolicySqlClient not in self.worker.features:
-            raise RuntimeError("this node has no databases")
-        self.enforce_async_operation_limit()
-        sql_client = self.worker.features[PolicySqlClient]
-        pending = sql_client.start_query(ensure_str(statement), values, timeout, is_typed)
-        return MissingAwaitDetector("sql_query", pending)
+        return start_sql_query(self, statement, values, timeout, False)
 
     def sql_execute(
         self, statement: StrOrBytes, *, timeout: float = 1.0, **values: SqlParameterValue
@@ -150,40 +98,23 @@ class Server(_Runner):
 
         Each `:name` in the statement is bound to the keyword argument of that name.
         """
-        if PolicySqlClient not in self.worker.features:
-            raise RuntimeError("this node has no databases")
-        self.ensure_worker_owns_request()
-        self.enforce_async_operation_limit()
-        pending: AsyncOperation = self.worker.features[PolicySqlClient].start_write(
-            ensure_str(statement), values, timeout
-        )
-        return pending
+        return create_public_server_api(self).sql_execute(ensure_str(statement), timeout=timeout, **values)
 
     def pipe(self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check the rate limit called `name` (an OpenSIPS pipe). If this use is within the limit,
         count it and return True. `limit` and `algorithm` override the configured values.
         """
-        return check_rate_limit(self.worker, ensure_str(name), limit, algorithm)
+        return create_public_server_api(self).rate_limit(ensure_str(name), limit, algorithm)
 
     def table(self, name: StrOrBytes) -> ScriptTable:
         """Return the key-value table [tables.NAME], which all workers and nodes share."""
-        try:
-            return (
-                self.worker.features[PolicyServices]
-                .tables[ensure_str(name)]
-                .with_write_hook(self.ensure_worker_owns_request)
-            )
-        except KeyError:
-            raise ValueError(f"there is no [tables.{ensure_str(name)}]") from None
+        return open_table(self, name)
 
     def ban(self, address: StrOrBytes, seconds: float) -> bool:
         """Make all cluster nodes drop the traffic from an IP address for `seconds`. Return False,
         without banning it, if the address is trusted.
         """
-        bans = self.worker.features[PolicyServices].bans
-        if bans is None:
-            raise RuntimeError("ban() needs [flood] enabled = true")
-        return bans.ban(ensure_str(address), seconds)
+        return create_public_server_api(self).ban(ensure_str(address), seconds)
 
     def send_request(
         self,
@@ -202,19 +133,17 @@ class Server(_Runner):
         A request for a local user goes to all registered contacts. `headers` are complete lines,
         including CRLF. `caller` is the From URI, by default this server's.
         """
-        sender = b"sip:" + self.worker.server_identity.default_host if caller is None else as_bytes(caller)
-        spec = OutgoingRequestParameters(
-            method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body), to_uri, next_hop
+        return start_request(
+            self,
+            method,
+            as_bytes(uri),
+            headers=as_bytes(headers),
+            body=body,
+            from_uri=caller,
+            to_uri=to_uri,
+            next_hop=next_hop,
+            timeout=timeout,
         )
-        validate_request_spec(spec)
-        self.ensure_worker_owns_request()
-        # An ACK has its INVITE's ID, and the policy runs again for each of its retransmissions.
-        is_ack = getattr(self, "method", "") == "ACK"
-        run_id = PolicyRunner.policy_run_id(self) if is_ack else self.policy_run_id()
-        request_sender = PolicyRequestSender(self.worker, spec, b"%d %b" % (self.operation_count, run_id))
-        self.start_operation_timeout(request_sender, timeout)
-        request_sender.send()
-        return request_sender
 
     def translate(self, number: StrOrBytes, plan: int = 1) -> NumberTranslationResult | None:
         """Rewrite a phone number with the rules of the `dialplan` table whose `dpid` column equals
@@ -224,28 +153,17 @@ class Server(_Runner):
 
     def count(self, name: StrOrBytes, by: int = 1) -> None:
         """Increase a custom counter that is declared in `[metrics] counters`."""
-        if by < 0:
-            raise ValueError("a counter can only increase; use a profile for values that go up and down")
-        custom_counters = self.worker.features[PolicyServices].custom_counters
-        if custom_counters is None:
-            raise RuntimeError("this node has no custom counters")
-        try:
-            custom_counters.increment(ensure_str(name), by)
-        except KeyError:
-            raise ValueError(f"[metrics] counters has no {ensure_str(name)}") from None
+        create_public_server_api(self).count(ensure_str(name), by)
 
     def profile_size(self, name: StrOrBytes, value: StrOrBytes = "") -> int:
         """Return the number of calls that are counted in the dialog profile `name` under `value`.
         Without `value`, return the total for the profile.
         """
-        store = require_call_tracker(self.worker).dialog_tracker.store
-        return store.profiles.count_dialogs(as_bytes(name), as_bytes(value), self.worker.wall)
+        return create_public_server_api(self).profile_size(ensure_str(name), ensure_str(value))
 
     def lookup(self, uri: StrOrBytes) -> list[Target]:
         """Return the reachable registered contacts of the user `uri`, highest q value first."""
-        worker = self.worker
-        phones = worker.registrar.lookup_targets(parse_uri(as_bytes(uri)), "", worker.wall)
-        return filter_reachable_bindings(worker, phones)
+        return find_contacts(self, parse_uri(as_bytes(uri)))
 
 
 class PolicyBackgroundTask(Server, PolicyRunner):

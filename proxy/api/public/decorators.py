@@ -14,7 +14,6 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
 
-from proxy.api import server as first_api
 from proxy.api.public.dispatch import ANY_METHOD
 from proxy.api.public.records import Event
 from proxy.api.public.reply import Reply
@@ -25,6 +24,7 @@ from proxy.features.tasks.task import TASK_LIST_GLOBAL_NAME, Parameters, Result,
 from proxy.limits.bounds import MAX_POLICY_LOOKUP_SECONDS
 from proxy.shm.policy_events import EVENT_NAMES
 
+MAX_JOB_INTERVAL_S: Final = 2_592_000  # longest interval of a periodic job: 30 days
 # the name of the list in a module's namespace
 HANDLER_LIST_GLOBAL_NAME: Final = "__sipherd_handlers__"
 # The parameters of each kind of handler.
@@ -248,7 +248,7 @@ def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandl
         async def clean_up(server: sipherd.Server) -> None:
             await server.sql_execute("DELETE FROM vouchers WHERE used = 1")
     """
-    schedule = first_api.every(seconds, tag)
+    schedule = make_schedule(seconds, tag)
     return lambda handler: _register_handler("every", handler, options={"schedule": schedule})
 
 
@@ -356,3 +356,17 @@ def _register_handler(
     registration = HandlerRegistration(kind, handler, methods_or_events, options or {}, location)
     frame.f_globals.setdefault(HANDLER_LIST_GLOBAL_NAME, []).append(registration)
     return handler
+
+
+def make_schedule(seconds: float, tag: str) -> Callable[[TaskHandler], TaskHandler]:
+    """Return a decorator that stores the interval and the sharing tag in a periodic job."""
+    if not 1 <= seconds <= MAX_JOB_INTERVAL_S:
+        raise ValueError(f"every() takes 1 to {MAX_JOB_INTERVAL_S} seconds, not {seconds!r}")
+
+    def decorate(function: TaskHandler) -> TaskHandler:
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError(f"@every({seconds}) must decorate an `async def`")
+        function.every = seconds, tag  # type: ignore[attr-defined]
+        return function
+
+    return decorate

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.api.public.reply cimport to_public_reply
 from proxy.api.public.request cimport to_public_request
-from proxy.api.request cimport Request as InternalRequest
+from proxy.core.proxy_request cimport ProxyRequest
 
 cdef int ROUTE
 
@@ -12,7 +12,7 @@ cdef class InitialRequestHandler:
 
 @cython.final
 cdef class UnhandledRequestAction:
-    cdef InternalRequest request
+    cdef ProxyRequest request
     cdef int status
     cdef str reason
     cdef bytes headers
@@ -24,18 +24,18 @@ cdef class HandlerDispatcher:
     cdef object _fallback_in_dialog_handler, _reply_handler
     cdef bint _accepts_quality_reports
     cdef bytes _allow_header
-    cpdef object route(self, InternalRequest request)
+    cpdef object route(self, ProxyRequest request)
     @cython.locals(method=str, handler=InitialRequestHandler, has_route=bint, is_ping=bint)
-    cdef object _route_initial(self, InternalRequest request)
-    cdef object _route_in_dialog(self, InternalRequest request)
+    cdef object _route_initial(self, ProxyRequest request)
+    cdef object _route_in_dialog(self, ProxyRequest request)
 
 @cython.final
 cdef class CatchAllRequestDispatcher:
     cdef object _handler
-    cpdef object route(self, InternalRequest request)
+    cpdef object route(self, ProxyRequest request)
 
-cdef object _default_in_dialog_action(InternalRequest request)
+cdef object _default_in_dialog_action(ProxyRequest request)
 @cython.locals(action=UnhandledRequestAction)
 cdef UnhandledRequestAction _make_default_action(
-    InternalRequest request, int status, str reason=*, bytes headers=*
+    ProxyRequest request, int status, str reason=*, bytes headers=*
 )

@@ -11,11 +11,12 @@ from typing import Any
 import cython
 
 from proxy.api.public.reply import to_public_reply
-from proxy.api.public.request import to_public_request, transfer_call
-from proxy.api.request import Request as InternalRequest
+from proxy.api.public.request import recipient_supports, to_public_request, transfer_call
 from proxy.constants import DIALOG_FORMING_METHODS
+from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import BadMessage
 from proxy.features.blf.subscribe import handle_blf_subscribe
+from proxy.features.media.quality_reports import accept_quality_report
 from proxy.sip.header_ids import ROUTE
 
 ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
@@ -46,7 +47,7 @@ class UnhandledRequestAction:
     It acts only when awaited, so that its exceptions are handled like those of a policy's handler.
     """
 
-    request: InternalRequest
+    request: ProxyRequest
     status: int
     reason: str
     headers: bytes
@@ -80,7 +81,7 @@ class HandlerDispatcher:
         self._accepts_quality_reports = accepts_quality_reports
         self._allow_header = build_allow_header(initial_handlers)
 
-    def route(self, request: InternalRequest) -> Any:
+    def route(self, request: ProxyRequest) -> Any:
         """Choose the policy's handler for a request, and return the awaitable that runs it."""
         try:
             if request.last_hop and not _is_local_register_or_options(request):
@@ -91,13 +92,13 @@ class HandlerDispatcher:
         except BadMessage as error:
             return _raise_parse_error_when_awaited([error])
 
-    def run_on_reply_handler(self, request: InternalRequest, reply: Any) -> None:
+    def run_on_reply_handler(self, request: ProxyRequest, reply: Any) -> None:
         """Call the policy's `on_reply` handler with a response that is about to be forwarded, and
         with the request that it belongs to.
         """
         self._reply_handler(to_public_request(request), to_public_reply(request, reply))
 
-    def _route_initial(self, request: InternalRequest) -> Any:
+    def _route_initial(self, request: ProxyRequest) -> Any:
         method = request.method
         handler = self._initial_request_handlers.get(method)
         has_route = request.message.has(ROUTE) and len(request.forwarding.get_remaining_routes()) > 0
@@ -114,7 +115,7 @@ class HandlerDispatcher:
             request.forwarding.adds_record_route = True
         return handler.function(to_public_request(request))
 
-    def _route_in_dialog(self, request: InternalRequest) -> Any:
+    def _route_in_dialog(self, request: ProxyRequest) -> Any:
         if not request.has_own_route:
             return _handle_in_dialog_without_own_route(request, self._accepts_quality_reports)
         if not self._in_dialog_handlers:
@@ -129,7 +130,7 @@ class CatchAllRequestDispatcher:
     def __init__(self, function: Callable[..., Any]) -> None:
         self._handler = function
 
-    def route(self, request: InternalRequest) -> Any:
+    def route(self, request: ProxyRequest) -> Any:
         """Call the policy's `on_every_request` handler with a request, and return the resulting coroutine."""
         return self._handler(to_public_request(request))
 
@@ -143,25 +144,25 @@ def build_allow_header(methods: Collection[str]) -> bytes:
     return f"Allow: {', '.join(call_methods + other_methods)}\r\n".encode()
 
 
-def _is_local_register_or_options(request: InternalRequest) -> bool:
+def _is_local_register_or_options(request: ProxyRequest) -> bool:
     """Return True for a REGISTER or OPTIONS to this server, which may have Max-Forwards 0. See RFC
     3261 §16.3 step 3.
     """
     return request.method in ("REGISTER", "OPTIONS") and request.is_for_us
 
 
-def _default_in_dialog_action(request: InternalRequest) -> Any:
+def _default_in_dialog_action(request: ProxyRequest) -> Any:
     """Return the awaitable that handles an in-dialog request by default. The request is relayed,
     unless it is a REFER and its recipient does not support REFER. The server then performs the
     transfer itself.
     """
     may_be_refer = request.message.data[request.message.start] == ord("R")  # cheaper than a str
-    if may_be_refer and request.method == "REFER" and not request.other_side.takes("REFER"):
+    if may_be_refer and request.method == "REFER" and not recipient_supports(request, "REFER"):
         return transfer_call(request)
     return _make_default_action(request, 0)
 
 
-async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalRequest) -> None:
+async def _run_in_dialog_handler(handler: Callable[..., Any], request: ProxyRequest) -> None:
     """Run an `on_in_dialog` handler; apply the default if it did not reply, relay or drop."""
     await handler(to_public_request(request))
     is_handled = request.final_status or request.dropped or request.fallback_response_status
@@ -169,7 +170,7 @@ async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalR
         await _default_in_dialog_action(request)
 
 
-async def _handle_in_dialog_without_own_route(request: InternalRequest, accepts_quality_reports: bool) -> None:
+async def _handle_in_dialog_without_own_route(request: ProxyRequest, accepts_quality_reports: bool) -> None:
     """Handle an in-dialog request that lacks the signed Route entry from this server's Record-Route.
 
     A BLF or presence SUBSCRIBE is served locally, and so is a voice quality report if
@@ -177,7 +178,7 @@ async def _handle_in_dialog_without_own_route(request: InternalRequest, accepts_
     """
     if request.method == "SUBSCRIBE" and await handle_blf_subscribe(request, False):
         return
-    if not (accepts_quality_reports and request.take_report()):
+    if not (accepts_quality_reports and accept_quality_report(request)):
         request.reply(404, "Not here")
 
 
@@ -189,7 +190,7 @@ async def _raise_parse_error_when_awaited(errors: list[BadMessage]) -> None:
     raise errors.pop()
 
 
-def _make_default_action(request: InternalRequest, status: int, reason: str = "", headers: bytes = b"") -> Any:
+def _make_default_action(request: ProxyRequest, status: int, reason: str = "", headers: bytes = b"") -> Any:
     action = UnhandledRequestAction.__new__(UnhandledRequestAction)
     action.request = request
     action.status = status

@@ -1,5 +1,6 @@
 cimport cython
 from proxy.api.public.headers cimport format_header_lines
+from proxy.api.public.operations cimport follow_if_redirected, make_authorization, save_and_respond
 from proxy.api.public.reply cimport RelayResult, unwrap_relay_result, to_public_relay_result
 from proxy.api.public.request_editor cimport RequestEditor
 from proxy.api.public.server cimport MappedAwaitable
@@ -13,39 +14,35 @@ from proxy.api.public.values cimport (
     to_public_target,
     to_public_user,
 )
-from proxy.api.request cimport Request as InternalRequest
-from proxy.api.request cimport try_authenticate_fast
-from proxy.api.slots cimport known
 from proxy.core.default_target cimport find_default_target
+from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.relay_future cimport RelayFuture
+from proxy.features.auth.address_groups cimport AddressGroups
+from proxy.features.dialog_tracking.call_tracker cimport CallTracker
+from proxy.features.dialog_tracking.profiles cimport add_to_profile, remove_from_profile, track_call
 from proxy.features.gateways.failover cimport relay_to as relay_to_gateways
 from proxy.registrar.lookup cimport Target as InternalTarget
-from proxy.sip.grammar cimport ensure_str
+from proxy.sip.grammar cimport as_bytes, ensure_str
+from proxy.sip.uri cimport parse_uri
 
 @cython.final
 cdef class Request(RequestEditor):
     pass
 
-@cython.final
-cdef class DigestAuthAwaitable:
-    cdef InternalRequest _request
-    cdef bytes _realm
-    cdef object _uses_www_authenticate
-    cdef bint _requires_matching_user
-
 @cython.locals(view=Request)
-cpdef Request to_public_request(InternalRequest request)
-@cython.locals(awaitable=DigestAuthAwaitable)
-cdef DigestAuthAwaitable _make_authorization(
-    InternalRequest request, bytes realm, object www, bint check_user
-)
+cpdef Request to_public_request(ProxyRequest request)
+cpdef bint recipient_supports(ProxyRequest request, str method) except -1
 @cython.locals(unwrapped=list)
 cdef list _unwrap_targets(object targets)
 @cython.locals(target=InternalTarget)
 cdef list _set_next_hop_and_socket(
-    InternalRequest request, list targets, object next_hop, object socket
+    ProxyRequest request, list targets, object next_hop, object socket
 )
 @cython.locals(outcome=RelayFuture)
-cdef RelayFuture _result_for_empty_targets(InternalRequest request)
-cdef bint _is_ack(InternalRequest request) except -1
+cdef RelayFuture _result_for_empty_targets(ProxyRequest request)
+cdef bint _is_ack(ProxyRequest request) except -1
 cdef object _unwrap_gateways(object gateways)
+@cython.locals(groups=AddressGroups)
+cdef object _find_address_row(ProxyRequest request, object group, object pattern)
+@cython.locals(calls=CallTracker)
+cdef bint _restore_route(ProxyRequest request) except -1

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection, Generator, Iterable
+from collections.abc import Awaitable, Collection, Iterable
 from typing import Any, Literal
 
 import cython
@@ -11,6 +11,13 @@ import cython
 from proxy.api.branch_hook import BranchHook
 from proxy.api.public.gateway_choice import has_gateway_with_capacity, select_gateways
 from proxy.api.public.headers import NewHeaders, format_header_lines
+from proxy.api.public.operations import (
+    follow_if_redirected,
+    make_authorization,
+    save_and_respond,
+    save_without_response,
+    start_transfer,
+)
 from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, to_public_relay_result, unwrap_relay_result
 from proxy.api.public.request_editor import RequestEditor
@@ -32,27 +39,33 @@ from proxy.api.public.values import (
     to_public_user,
     validate_and_encode_next_hop,
 )
-from proxy.api.request import Request as InternalRequest
-from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
-from proxy.features.auth.address_groups import AddressRow
+from proxy.features.auth.address_groups import AddressGroups, AddressRow
+from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
-from proxy.features.b2bua.parking import retrieve_parked_call
+from proxy.features.auth.user_lookup import UserLookup, resolve_alias
+from proxy.features.b2bua.parking import park, retrieve_parked_call, transfer_caller_when_callee_hangs_up
+from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.blf.subscribe import handle_blf_subscribe
-from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
+from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES, find_routes
 from proxy.features.gateways.failover import relay_to as relay_to_gateways
+from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.pbx_accounts.number_lookup import lookup_number
+from proxy.features.pickup.call_pickup import pick_up
+from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
-from proxy.sip.grammar import ensure_str
+from proxy.sip.grammar import as_bytes, ensure_str
+from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.api.request import known
     from proxy.core.default_target import find_default_target
 
 Targets = Target | Uri | str | Iterable[Target | Uri | str]
@@ -108,7 +121,7 @@ class Request(RequestEditor):
             encoded_password = encode_text(password or "")
             awaitable = authenticate(self._request, encoded_realm, www, check_user, encoded_password)
             return MappedAwaitable(MissingAwaitDetector("authorize", awaitable), to_public_user)
-        return _make_authorization(self._request, encoded_realm, www, check_user)
+        return make_authorization(self._request, encoded_realm, www, check_user, True)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
         """Send a digest challenge, whatever credentials the request has.
@@ -123,7 +136,13 @@ class Request(RequestEditor):
         Example:
             request.challenge()
         """
-        self._request.challenge(realm, www)
+        request = self._request
+        auth = request.worker.features.get(Authentication)
+        if auth is None:
+            raise RuntimeError("challenge() needs [auth] enabled = true")
+        as_registrar = request.method == "REGISTER" if www is None else www
+        realm_bytes = as_bytes(realm) if realm else auth.realm_for_request(request, as_registrar)
+        auth.challenge(request, as_registrar, realm_bytes, False)
 
     def check_source_address(self, group: int, pattern: str = "") -> AddressRow | None:
         """Look up the source address, port and transport in the `address` table.
@@ -139,7 +158,7 @@ class Request(RequestEditor):
             if trunk := request.check_source_address(1):
                 request.headers["X-Trunk"] = trunk.context_info
         """
-        return self._request.check_source_address(group, pattern)
+        return _find_address_row(self._request, group, pattern)
 
     def check_trusted(self) -> Awaitable[AddressRow | None]:
         """Look up the sender in Kamailio's `trusted` table, with one SQL query.
@@ -184,7 +203,18 @@ class Request(RequestEditor):
             await request.alias_lookup()
             request.relay(request.lookup())
         """
-        return self._request.alias_lookup()
+        return MissingAwaitDetector("alias_lookup", self._replace_alias())
+
+    async def _replace_alias(self) -> bool:
+        request = self._request
+        user_lookup = request.worker.features.get(UserLookup)
+        resolved = None if user_lookup is None else await resolve_alias(user_lookup, request.uri)
+        if resolved is None:
+            return False
+        request.forwarding.request_uri = resolved
+        self._request._uri = None
+        await fetch_bindings_of_new_uri(request)
+        return True
 
     def lookup_number(self, uri: str | Uri | None = None) -> Awaitable[list[Target]]:
         """Return the contacts of the user who has a number as name or alias. The Request-URI stays as it is.
@@ -221,7 +251,11 @@ class Request(RequestEditor):
             if routes := request.routes():
                 await request.relay_to(routes)
         """
-        return self._request.routes(number, group=group)
+        request = self._request
+        uri_number = request.worker.emergency_call_matcher.dialled_number(parse_uri(request.forwarding.request_uri))
+        dialled_number = ensure_str(number) or uri_number.decode("utf-8", "replace")
+        caller = parse_uri(request.message.from_uri)
+        return find_routes(request.worker, dialled_number, caller, group)
 
     def has_free_gateway(self, gateways: str | Routes, *, resource: str = "") -> bool:
         """Return True if a gateway of a set is enabled, up and below its call limit.
@@ -320,8 +354,8 @@ class Request(RequestEditor):
         if _is_ack(self._request):
             return False
         if not respond:
-            return self._request._save_without_response()
-        self._request.save()
+            return save_without_response(self._request)
+        save_and_respond(self._request)
         return self._request.final_status < 300
 
     def drop(self) -> None:
@@ -511,7 +545,7 @@ class Request(RequestEditor):
         Example:
             request.create_dialog("B", timeout=3600)
         """
-        return self._request.create_dialog(flags, timeout, tag)
+        return track_call(self._request, flags, timeout, tag)
 
     def join_profile(self, name: str, value: str = "", *, limit: int | None = None) -> bool:
         """Count the call in a dialog profile until it ends. The check and the count are atomic.
@@ -531,7 +565,7 @@ class Request(RequestEditor):
             if not request.join_profile("caller", user.aor, limit=2):
                 request.reply(486, "Too many calls")
         """
-        return self._request.join_profile(name, value, limit)
+        return add_to_profile(self._request, name, value, limit)
 
     def leave_profile(self, name: str, value: str = "") -> bool:
         """Stop counting the call in a dialog profile; return False if it was not counted there.
@@ -539,7 +573,7 @@ class Request(RequestEditor):
         Example:
             request.leave_profile("trunk", "north")
         """
-        return self._request.leave_profile(name, value)
+        return remove_from_profile(self._request, name, value)
 
     def validate_dialog(self) -> Validity:
         """Check the CSeq, Request-URI and Route of an in-dialog request against its dialog.
@@ -551,7 +585,8 @@ class Request(RequestEditor):
             if request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
                 request.reply(403, "Out of order")
         """
-        return self._request.validate_dialog()
+        calls = self._request.worker.features.get(CallTracker)
+        return Validity.NO_DIALOG if calls is None else calls.validate_in_dialog_request(self._request.forwarding)
 
     def fix_route(self) -> bool:
         """Restore the Request-URI and Route of an in-dialog request from its tracked dialog.
@@ -564,7 +599,7 @@ class Request(RequestEditor):
             async def hang_up(request: sipherd.Request) -> None:
                 request.fix_route()
         """
-        return self._request.fix_route()
+        return _restore_route(self._request)
 
     def peer_supports(self, method: str) -> bool:
         """Return True if the party that will receive this in-dialog request supports the SIP method `method`.
@@ -580,7 +615,7 @@ class Request(RequestEditor):
                 if not request.peer_supports("REFER"):
                     await request.transfer(music="hold")
         """
-        return self._request.other_side.takes(method)
+        return recipient_supports(self._request, method)
 
     # -- PBX features -----------------------------------------------------------------------------
 
@@ -635,7 +670,7 @@ class Request(RequestEditor):
             if request.transferred_by:
                 request.park("701")
         """
-        return self._request.park(slot, timeout, encode_text(recall_to or ""), music)
+        return park(self._request, as_bytes(slot), timeout, encode_text(recall_to or ""), as_bytes(music))
 
     def unpark(self, slot: str, *, other_domains: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to the call that is parked in a slot.
@@ -668,7 +703,7 @@ class Request(RequestEditor):
             if not await request.pick_up(request.uri.user.removeprefix("**")):
                 request.reply(404)
         """
-        return self._request.pick_up(user, other_domains)
+        return MissingAwaitDetector("pick_up", pick_up(self._request, as_bytes(user), other_domains))
 
     def redirect_on_hang_up(self, uri: str | Uri) -> None:
         """Connect the caller to `uri` when the callee hangs up. Call this before `relay`.
@@ -679,7 +714,7 @@ class Request(RequestEditor):
             request.redirect_on_hang_up("sip:sales@example.com")
             request.relay("sip:announcement@192.0.2.20")
         """
-        self._request.on_hang_up(encode_text(uri))
+        transfer_caller_when_callee_hangs_up(self._request, encode_text(uri))
 
     def accept_subscription(self, *, other_domains: bool = False) -> Awaitable[bool]:
         """Handle a BLF or presence SUBSCRIBE for a local user, including its authentication.
@@ -706,61 +741,21 @@ class Request(RequestEditor):
             if not request.accept_quality_report():
                 request.reply(489)
         """
-        return self._request.take_report()
+        return accept_quality_report(self._request)
 
     def __repr__(self) -> str:
         return f"<Request {self.method} {decode_text(self._request.forwarding.request_uri)}>"
 
 
-@cython.no_gc
-@cython.freelist(8)
-@cython.cclass
-class DigestAuthAwaitable:
-    """The awaitable that `Request.authorize` returns. Awaiting it performs digest authentication
-    and gives the user, or None. It is a class because that is faster than a coroutine when no
-    database lookup is needed.
-    """
-
-    _request: InternalRequest
-    _realm: bytes | None
-    _uses_www_authenticate: bool | None
-    _requires_matching_user: bool
-
-    def __await__(self) -> Generator[Any, Any, User | None]:
-        user = try_authenticate_fast(
-            self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
-        )
-        if user is not NotImplemented:
-            return known(to_public_user(user))
-        awaitable = authenticate(self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user)
-        return _await_and_wrap_user(awaitable)
-
-
-def _await_and_wrap_user(awaitable: Awaitable[Any]) -> Generator[Any, Any, User | None]:
-    return to_public_user((yield from awaitable.__await__()))
-
-
-def _make_authorization(
-    request: InternalRequest, realm: bytes | None, www: bool | None, check_user: bool
-) -> DigestAuthAwaitable:
-    request.has_unawaited_authorize = True
-    awaitable = DigestAuthAwaitable.__new__(DigestAuthAwaitable)
-    awaitable._request = request
-    awaitable._realm = realm
-    awaitable._uses_www_authenticate = www
-    awaitable._requires_matching_user = check_user
-    return awaitable
-
-
-def to_public_request(request: InternalRequest) -> Request:
+def to_public_request(request: ProxyRequest) -> Request:
     """Wrap an internal request in the `sipherd.Request` object that policy handlers receive."""
     view = Request.__new__(Request)
-    view._internal_server = view._request = request
+    view._runner = view._request = request
     return view
 
 
 async def transfer_call(
-    refer: InternalRequest,
+    refer: ProxyRequest,
     action_on_transferor_hang_up: str = "go on",
     notify: str = "progress",
     music: str = "",
@@ -773,13 +768,18 @@ async def transfer_call(
     `action_on_transferor_hang_up="cancel"`, that INVITE is cancelled if the transferor hangs up
     before it is answered. See `Request.transfer` for the other options.
     """
-    call = await refer.transfer(action_on_transferor_hang_up, notify, music, renegotiate, headers)
+    call = await start_transfer(refer, action_on_transferor_hang_up, notify, as_bytes(music), renegotiate, headers)
     if call is not None:
         assert call.policy is not None
         await call.policy(call)
 
 
-def _is_ack(request: InternalRequest) -> bool:
+def recipient_supports(request: ProxyRequest, method: str) -> bool:
+    """Return True if the recipient of an in-dialog request supports `method`."""
+    return InDialogRequestRecipient(request.worker, request._dialog(), request.forwarding).supports(method)
+
+
+def _is_ack(request: ProxyRequest) -> bool:
     """Return True for an ACK. It always has a final status, which is cheaper to test."""
     return request.final_status != 0 and request.method == "ACK"
 
@@ -813,7 +813,7 @@ def _unwrap_targets(targets: Any) -> list[InternalTarget]:
 
 
 def _set_next_hop_and_socket(
-    request: InternalRequest, targets: list[InternalTarget] | None, next_hop: str | Uri | None, socket: str | None
+    request: ProxyRequest, targets: list[InternalTarget] | None, next_hop: str | Uri | None, socket: str | None
 ) -> list[InternalTarget]:
     """Set the next hop and the sending socket on each target, and return the targets. If `targets`
     is None, the target comes from the request's Route or Request-URI.
@@ -837,7 +837,7 @@ def _set_next_hop_and_socket(
     return targets
 
 
-def _result_for_empty_targets(request: InternalRequest) -> RelayFuture:
+def _result_for_empty_targets(request: ProxyRequest) -> RelayFuture:
     """Return a failed result (480) for a `relay` with an empty list of targets. The caller gets the
     480 only if the handler does not reply or relay again.
     """
@@ -847,3 +847,16 @@ def _result_for_empty_targets(request: InternalRequest) -> RelayFuture:
     outcome = RelayFuture()
     outcome.end(487 if request.cancelled else 480)
     return outcome
+
+
+def _find_address_row(request: ProxyRequest, group: int, pattern: str) -> AddressRow | None:
+    if request.forwarded_by is not None:
+        return None
+    groups: AddressGroups = request.worker.features[AddressGroups]
+    return groups.find_source_entry(group, request.source, ensure_str(pattern))
+
+
+def _restore_route(request: ProxyRequest) -> bool:
+    calls = request.worker.features.get(CallTracker)
+    request._uri = None
+    return calls is not None and calls.restore_route_from_dialog(request.forwarding)

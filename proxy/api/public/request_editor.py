@@ -8,12 +8,35 @@ from typing import Literal
 
 import cython
 
+from proxy.api.public.operations import anchor_unless_redirected
 from proxy.api.public.request_fields import RequestFields
 from proxy.api.public.saved_changes import SavedChanges, checkpoint_request_changes, roll_back_request_changes
 from proxy.api.public.values import Target, Uri, encode_text, to_internal_target
+from proxy.core.header_changes import validate_header_value
+from proxy.core.policy_usage import MissingAwaitDetector
+from proxy.core.privacy import IDENTITY_HEADERS
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.runner import StrOrBytes
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.topology_hiding import (
+    FLAG_B2BUA,
+    FLAG_KEEP_CONTACT_USER,
+    FLAG_PARAMS_IN_CONTACT_USER,
+    TopologyHidingState,
+)
+from proxy.errors import BadMessage
+from proxy.features.caller_id.screening import apply_screening
+from proxy.features.path.edge_proxy import add_path
+from proxy.features.policy_tools.auto_answer import remove_auto_answer_headers
+from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
-from proxy.sip.header_ids import ROUTE
+from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
+from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX, is_valid_call_id_prefix
+from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small
+from proxy.sip.grammar import as_bytes, ensure_str
+from proxy.sip.header_ids import FROM, ROUTE, TO
+from proxy.sip.headers import parse_name_addr, rewrite_name_addr
+from proxy.sip.uri import parse_uri, uri_with
 
 
 @cython.no_gc
@@ -39,7 +62,16 @@ class RequestEditor(RequestFields):
         Example:
             request.change_uri(user="+49" + request.uri.user.removeprefix("0"))
         """
-        self._request.change_uri(user, host, port)
+        request = self._request
+        new_user = None if user is None else as_bytes(user)
+        new_host = None if host is None else as_bytes(host)
+        uri = request._parsed_uri()
+        if uri.scheme == b"tel" and (new_host or (new_user and port is None)):
+            as_sip = parse_uri(b"sip:%b@invalid;user=phone" % uri.user)  # RFC 3261 §19.1.6
+            changed = uri_with(as_sip, new_user, new_host, port)
+            request.set_request_uri(changed if new_host else b"tel:" + parse_uri(changed).user)
+        else:
+            request.set_request_uri(uri_with(uri, new_user, new_host, port))
 
     def change_from(
         self, *, name: str | None = None, uri: str | Uri | None = None, user: str | None = None, host: str | None = None
@@ -58,7 +90,7 @@ class RequestEditor(RequestFields):
         Example:
             request.change_from(name="Example Ltd", user="+4930123456")
         """
-        self._request.change_from(name, None if uri is None else encode_text(uri), user, host)
+        _change_name_addr(self._request, FROM, name, None if uri is None else encode_text(uri), user, host)
 
     def change_to(
         self, *, name: str | None = None, uri: str | Uri | None = None, user: str | None = None, host: str | None = None
@@ -77,7 +109,7 @@ class RequestEditor(RequestFields):
         Example:
             request.change_to(user=request.uri.user)
         """
-        self._request.change_to(name, None if uri is None else encode_text(uri), user, host)
+        _change_name_addr(self._request, TO, name, None if uri is None else encode_text(uri), user, host)
 
     def replace_body(self, body: bytes | str, content_type: str | None = None) -> None:
         """Replace the body of the forwarded request; an empty one removes it.
@@ -92,7 +124,7 @@ class RequestEditor(RequestFields):
         Example:
             request.replace_body(request.body.strip(), "text/plain")
         """
-        self._request.replace_body(body, content_type)
+        self._replace_body(body, content_type)
 
     def save_changes(self) -> SavedChanges:
         """Return the present Request-URI, headers and body, for `restore_changes`.
@@ -161,7 +193,12 @@ class RequestEditor(RequestFields):
             request.screen_caller_id("+49305550", allowed=["+4930555"])
             await request.relay_to("carriers")
         """
-        return self._request.screen_caller_id(number, allowed, name)
+        if isinstance(allowed, (str, bytes)):
+            raise TypeError("allowed takes a list of prefixes, not one string")
+        prefixes = tuple(map(as_bytes, allowed)) if allowed else ()
+        return apply_screening(
+            self._request, as_bytes(number) if number else b"", prefixes, None if name is None else as_bytes(name)
+        )
 
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
@@ -173,7 +210,7 @@ class RequestEditor(RequestFields):
             if not request.gateway:
                 request.remove_identity()
         """
-        return self._request.remove_identity()
+        return sum(self._request.forwarding.header_changes().remove(name) for name in IDENTITY_HEADERS)
 
     def attest(self, level: Literal["A", "B", "C"], origid: str | None = None, *, key: str | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN. Call it before `relay`.
@@ -191,7 +228,7 @@ class RequestEditor(RequestFields):
         Example:
             request.attest("A" if request.from_uri.user in own_numbers else "B")
         """
-        return self._request.attest(level, origid, key)
+        return attest(self._request, ensure_str(level), None if origid is None else ensure_str(origid), key)
 
     def verify_caller(self) -> Awaitable[Verdict]:
         """Verify an initial INVITE with STIR/SHAKEN and set `verstat` in the forwarded request.
@@ -204,7 +241,7 @@ class RequestEditor(RequestFields):
             if verdict.status == 438:
                 request.reply(verdict.status, verdict.reason)
         """
-        return self._request.verify_caller()
+        return MissingAwaitDetector("verify_caller", verify_caller(self._request))
 
     def remove_auto_answer(self) -> int:
         """Remove the intercom hints that make a phone answer by itself.
@@ -216,7 +253,7 @@ class RequestEditor(RequestFields):
             if not request.is_same_domain:
                 request.remove_auto_answer()
         """
-        return self._request.remove_auto_answer()
+        return remove_auto_answer_headers(self._request.forwarding.header_changes())
 
     def record_route(self) -> None:
         """Add Record-Route. The server does so by default for INVITE, SUBSCRIBE and REFER.
@@ -259,7 +296,9 @@ class RequestEditor(RequestFields):
             request.add_path()
             await request.relay_to("pbx")
         """
-        self._request.add_path()
+        if self._request.method != "REGISTER":
+            raise ValueError("Path can be added only to a REGISTER")
+        add_path(self._request.forwarding)
 
     def hide_topology(
         self, *, call_id: str | bool = False, keep_user: bool = False, dialog_id_in_user: bool = False
@@ -279,7 +318,13 @@ class RequestEditor(RequestFields):
             request.hide_topology(call_id=True)
             await request.relay_to("carriers")
         """
-        self._request.hide(call_id, keep_user, dialog_id_in_user)
+        prefix = MASKED_CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
+        if prefix and not is_valid_call_id_prefix(prefix):
+            raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
+        flags = FLAG_KEEP_CONTACT_USER if keep_user else b""
+        if dialog_id_in_user:
+            flags += FLAG_PARAMS_IN_CONTACT_USER
+        _hide_topology(self._request, flags, prefix)
 
     def b2bua(self, *, keep_user: bool = False) -> None:
         """Act as a B2BUA: hide the topology, and give each leg its own Call-ID, tags and timers.
@@ -291,7 +336,14 @@ class RequestEditor(RequestFields):
             request.b2bua()
             await request.relay_to("carriers")
         """
-        self._request.stand_between(keep_user)
+        request = self._request
+        reject_if_session_interval_too_small(request.message)
+        _hide_topology(request, FLAG_KEEP_CONTACT_USER if keep_user else b"", B2BUA_CALL_ID_PREFIX)
+        hiding = request.forwarding.topology_hiding_state
+        if hiding is not None and not hiding.is_b2bua:
+            request.forwarding.topology_hiding_state = TopologyHidingState(
+                hiding.flags + FLAG_B2BUA, hiding.call_id_prefix
+            )
 
     def anchor_media(
         self,
@@ -326,4 +378,40 @@ class RequestEditor(RequestFields):
         dialog = None if self._request.fork is None else self._request._dialog()
         if dialog is not None and dialog.flags & FLAG_USES_MEDIA_RELAY:
             return True  # the options of the first `relay()` still apply
-        return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)
+        return anchor_unless_redirected(self._request, caller, callee, networks, record, relay_set, codecs)
+
+
+def _change_name_addr(
+    request: ProxyRequest,
+    header: int,
+    display: StrOrBytes | None,
+    uri: StrOrBytes | None,
+    user: StrOrBytes | None,
+    host: StrOrBytes | None,
+) -> None:
+    """Change the display name or URI in the From or To header, keeping the tag and other parameters."""
+    if request.in_dialog:
+        raise ValueError("From and To cannot be changed within a dialog (RFC 3261 §12.2.1.1)")
+    display = None if display is None else as_bytes(display)
+    uri = None if uri is None else as_bytes(uri)
+    if display is not None:
+        validate_header_value(display)
+    if uri is not None:
+        try:
+            parse_uri(uri)
+        except BadMessage as error:
+            raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
+    # the value that an earlier call of this method has set, if any
+    current_value = request.forwarding.header_changes().new_header_value(header)
+    address = parse_name_addr(current_value or request.message.value(request.message.first_header_index(header)))
+    if user is not None or host is not None:
+        user = None if user is None else as_bytes(user)
+        host = None if host is None else as_bytes(host)
+        uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
+    request.forwarding.rewrite_from_to_or_call_id(header, rewrite_name_addr(address, display, uri))
+
+
+def _hide_topology(request: ProxyRequest, flags: bytes, call_id_prefix: bytes) -> None:
+    if not request.in_dialog and request.method != "REGISTER":  # a REGISTER must keep its Contact
+        request.record_route()
+        request.forwarding.topology_hiding_state = TopologyHidingState(flags, call_id_prefix)

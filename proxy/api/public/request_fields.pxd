@@ -1,7 +1,7 @@
 cimport cython
 from proxy.api.public.headers cimport create_headers_view
-from proxy.api.public.server cimport Server
 from proxy.api.public.message_snapshot cimport snapshot_from_message
+from proxy.api.public.server cimport Server
 from proxy.api.public.values cimport (
     Target,
     parse_and_validate_target_uri,
@@ -12,16 +12,17 @@ from proxy.api.public.values cimport (
     to_public_uri,
     to_public_user,
 )
-from proxy.api.request cimport has_identity_headers
 from proxy.core.forwarding cimport ForwardingState
+from proxy.core.privacy cimport is_anonymous_uri
 from proxy.core.targets cimport target_for_request_uri
 from proxy.features.auth.sender cimport needs_authentication
 from proxy.features.gateways.gateway_sets cimport find_source_gateway
+from proxy.sip.grammar cimport as_bytes
 from proxy.sip.headers cimport NameAddr, parse_name_addr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FROM, TO
+cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 
 cdef class RequestFields(Server):
     @cython.locals(forwarding=ForwardingState, new_value=bytes)

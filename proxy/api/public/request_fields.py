@@ -25,11 +25,16 @@ from proxy.api.public.values import (
     to_public_uri,
     to_public_user,
 )
-from proxy.api.request import has_identity_headers
+from proxy.constants import TRANSPORT_NAMES
+from proxy.core.header_changes import change_body
+from proxy.core.privacy import is_anonymous_uri
 from proxy.core.targets import target_for_request_uri
+from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.sender import needs_authentication
 from proxy.features.gateways.gateway_sets import find_source_gateway
-from proxy.sip.header_ids import FROM, TO
+from proxy.registrar.registration import is_behind_nat
+from proxy.sip.grammar import as_bytes
+from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 from proxy.sip.headers import NameAddr, parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -124,7 +129,7 @@ class RequestFields(Server):
     @property
     def sdp(self) -> Sdp:
         """The SDP in the body, for reading and editing. The object is falsy if the request has no SDP."""
-        return Sdp(self._message_to_forward, self._request.replace_body)
+        return Sdp(self._message_to_forward, self._replace_body)
 
     @property
     def received(self) -> Snapshot:
@@ -146,7 +151,10 @@ class RequestFields(Server):
     @property
     def values(self) -> dict[Any, Any]:
         """A dict for the policy's own data, shared with the request's reply and branch handlers."""
-        return self._request.values
+        request = self._request
+        if request._values_stored_by_policy is None:
+            request._values_stored_by_policy = {}
+        return request._values_stored_by_policy
 
     # -- the sender -------------------------------------------------------------------------------
 
@@ -158,7 +166,7 @@ class RequestFields(Server):
     @property
     def transport(self) -> str:
         """The transport on which the request arrived: "udp", "tcp", "tls", "ws" or "wss"."""
-        return self._request.transport
+        return TRANSPORT_NAMES[self._request.source.transport].decode()
 
     @property
     def socket(self) -> str:
@@ -175,18 +183,19 @@ class RequestFields(Server):
     @property
     def source_group(self) -> int | None:
         """The group of the source address in the `address` table; None if it is not listed."""
-        group = self._request.source_group
+        group = source_group(self._request)
         return None if group < 0 else group
 
     @property
     def certificate_names(self) -> tuple[str, ...]:
         """The names in the sender's TLS certificate, if `[tls] client_ca` has verified it."""
-        return self._request.peer_names
+        names = self._request.source.tls_server_name
+        return tuple(names.decode().split(",")) if names else ()
 
     @property
     def behind_nat(self) -> bool:
         """True if the sender advertises another address than the one it sends from."""
-        return self._request.behind_nat
+        return is_behind_nat(self._request.message, self._request.source, None)
 
     @property
     def is_from_us(self) -> bool:
@@ -208,12 +217,13 @@ class RequestFields(Server):
     @property
     def is_anonymous(self) -> bool:
         """True if the From header withholds the caller's identity."""
-        return self._request.is_anonymous
+        return is_anonymous_uri(parse_uri(self._request.message.from_uri))
 
     @property
     def has_identity(self) -> bool:
         """True if the request arrived with a P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID header."""
-        return has_identity_headers(self._request.message)
+        message = self._request.message
+        return message.has(P_ASSERTED_IDENTITY) or message.has(P_PREFERRED_IDENTITY) or message.has(REMOTE_PARTY_ID)
 
     @property
     def transferred_by(self) -> User | None:
@@ -247,14 +257,19 @@ class RequestFields(Server):
     @property
     def is_registered(self) -> bool:
         """True if the Request-URI has contacts that support this method, even unreachable ones."""
-        return self._request.is_registered
+        request = self._request
+        worker = request.worker
+        return len(worker.registrar.lookup_targets(request.uri, request.method, worker.wall)) > 0
 
     @property
     def is_method_unsupported(self) -> bool:
         """True if the user in the Request-URI has registered contacts, but none of them supports
         this request's method.
         """
-        return self._request.is_unsupported
+        request = self._request
+        worker = request.worker
+        phones = worker.registrar.lookup_targets(request.uri, "", worker.wall)
+        return len(phones) > 0 and not self.is_registered
 
     @property
     def has_route(self) -> bool:
@@ -272,6 +287,11 @@ class RequestFields(Server):
 
     def _message_to_forward(self) -> Message:
         return self._request.forwarding.message
+
+    def _replace_body(self, body: bytes | str, content_type: str | None = None) -> None:
+        forwarding = self._request.forwarding
+        body_and_type = as_bytes(body), as_bytes(content_type or b"")
+        forwarding.message = change_body(self._request.message, forwarding.header_changes(), *body_and_type)
 
     def _name_addr(self, header: int) -> NameAddr:
         """Return From or To as it would be forwarded."""

@@ -4,8 +4,10 @@ from proxy.api.public.reply cimport to_public_relay_result
 from proxy.api.public.values cimport (
     parse_uri_from_policy, decode_text, encode_text, to_public_target,
 )
-from proxy.api.request cimport Request as InternalRequest
+from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.runner cimport PolicyRunner
+from proxy.features.policy_tools.ratelimit cimport check_rate_limit
+from proxy.sip.grammar cimport as_bytes, ensure_str
 
 @cython.final
 cdef class MappedAwaitable:
@@ -13,9 +15,9 @@ cdef class MappedAwaitable:
     cdef object _convert_result
 
 cdef class Server:
-    cdef PolicyRunner _internal_server
+    cdef PolicyRunner _runner
     # Declared here to give `Request` the size of `Server`, which Cython's free list requires.
-    cdef InternalRequest _request
+    cdef ProxyRequest _request
 
 @cython.locals(view=Server)
 cpdef Server create_public_server_api(PolicyRunner policy_runner)

@@ -15,6 +15,7 @@ import cython
 
 from proxy.api.public.gateway_choice import find_gateway, mark_gateway_down
 from proxy.api.public.headers import NewHeaders, format_header_lines
+from proxy.api.public.operations import find_contacts, is_logged, open_table, start_request, start_sql_query, write_log
 from proxy.api.public.records import SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, to_public_relay_result
 from proxy.api.public.values import (
@@ -27,12 +28,26 @@ from proxy.api.public.values import (
     to_public_gateway,
     to_public_target,
 )
-from proxy.api.request import Request as InternalRequest
-from proxy.api.server import Server as InternalServer
-from proxy.features.lookups.http_lookup import HttpResult
-from proxy.features.lookups.sql_query import SqlChange
+from proxy.core.async_operations import AsyncOperation
+from proxy.core.policy_usage import MissingAwaitDetector
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.runner import PolicyRunner
+from proxy.dialog.rejection_sources import REJECTED_BY_RATE_LIMIT
+from proxy.features.dialog_tracking.profiles import require_call_tracker
+from proxy.features.lookups.http_lookup import (
+    LOOKUPS_DISABLED,
+    HttpLookup,
+    HttpLookupClient,
+    HttpResult,
+    failed_http_result,
+    format_http_headers,
+    validate_http_request,
+)
+from proxy.features.lookups.sql_query import PolicySqlClient, SqlChange
 from proxy.features.lookups.typed_columns import decode_sql_value_with_type
+from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.policy_tools.services import PolicyServices
+from proxy.sip.grammar import as_bytes, ensure_str
 
 SqlValue = str | bytes | int | float | None
 _TYPES_TO_LOG_AS_IS = (str, bytes, int, float, type(None), list, tuple, dict)
@@ -67,11 +82,11 @@ class Server:
                 server.ban(address, seconds=900)
     """
 
-    __slots__ = ("_internal_server", "_request")
+    __slots__ = ("_request", "_runner")
 
     def __init__(self) -> None:
-        self._internal_server: InternalServer
-        self._request: InternalRequest  # set only in a `Request`
+        self._runner: PolicyRunner
+        self._request: ProxyRequest  # set only in a `Request`
         raise TypeError("the server passes this object to handlers; tests use sipherd.testing")
 
     def log(self, event: str, level: Literal["debug", "info", "warning", "error"] = "info", **fields: object) -> None:
@@ -88,12 +103,12 @@ class Server:
         Example:
             request.log("no gateway", level="warning", number=request.uri.user)
         """
-        if not self._internal_server._is_logged(level):
+        if not is_logged(self._runner, level):
             return
         for name, value in fields.items():
             if not isinstance(value, _TYPES_TO_LOG_AS_IS):
                 fields[name] = str(value)
-        self._internal_server.log(event, level, **fields)
+        write_log(self._runner, event, level, fields)
 
     def now(self, zone: str | tzinfo = "UTC") -> datetime:
         """Return the current date and time. Unlike `datetime.now()`, it follows the clock of the test kit.
@@ -108,7 +123,7 @@ class Server:
             now = request.now("Europe/Berlin")
             is_open = now.weekday() < 5 and 8 <= now.hour < 18
         """
-        worker = self._internal_server.worker
+        worker = self._runner.worker
         seconds = (worker.wall_ms + worker.features[PolicyServices].clock_offset_ms) / 1_000.0
         return datetime.fromtimestamp(seconds, _time_zone(zone) if isinstance(zone, str) else zone)
 
@@ -118,7 +133,7 @@ class Server:
         Example:
             await request.sleep(0.5)
         """
-        return self._internal_server.sleep(seconds)
+        return MissingAwaitDetector("sleep", self._runner.pause(seconds))
 
     def lookup(self, uri: str | Uri) -> list[Target]:
         """Return the registered contacts of a user, highest q first.
@@ -129,7 +144,7 @@ class Server:
         Example:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
-        return [to_public_target(target) for target in self._internal_server.lookup(parse_uri_from_policy(uri).raw)]
+        return [to_public_target(target) for target in find_contacts(self._runner, parse_uri_from_policy(uri))]
 
     def is_local(self, uri: str | Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners.
@@ -141,7 +156,7 @@ class Server:
             if not request.is_local(request.to_uri):
                 request.reply(403)
         """
-        is_ours: bool = self._internal_server.worker.server_identity.is_ours(parse_uri_from_policy(uri))
+        is_ours: bool = self._runner.worker.server_identity.is_ours(parse_uri_from_policy(uri))
         return is_ours
 
     def is_local_domain(self, host: str) -> bool:
@@ -152,7 +167,7 @@ class Server:
                 request.challenge()
         """
         try:
-            return bool(self._internal_server.worker.server_identity.serves_domain(encode_text(host.lower())))
+            return bool(self._runner.worker.server_identity.serves_domain(encode_text(host.lower())))
         except ValueError:  # it contains a colon but is not an IPv6 address
             return False
 
@@ -163,7 +178,7 @@ class Server:
             if request.is_local_host(request.source.host):
                 request.relay(request.lookup())
         """
-        addresses = [address for address, _ in self._internal_server.worker.server_identity.local_host_ports]
+        addresses = [address for address, _ in self._runner.worker.server_identity.local_host_ports]
         return encode_text(host.lower()) in addresses or self.is_local_domain(host)
 
     def is_listener(self, socket: str) -> bool:
@@ -173,7 +188,7 @@ class Server:
             if request.is_listener("192.0.2.10:5061;transport=tls"):
                 request.relay(socket="192.0.2.10:5061;transport=tls")
         """
-        return encode_text(socket) in self._internal_server.worker.server_identity.listener_by_socket
+        return encode_text(socket) in self._runner.worker.server_identity.listener_by_socket
 
     def find_gateway(self, host: str, port: int | None = None, gateways: str = "") -> Gateway | None:
         """Return the gateway at an IP address, or None.
@@ -188,7 +203,7 @@ class Server:
             if request.find_gateway(request.source.host, gateways="pbx"):
                 await request.relay_to("carriers")
         """
-        gateway = find_gateway(self._internal_server.worker, encode_text(host), port or 0, gateways)
+        gateway = find_gateway(self._runner.worker, encode_text(host), port or 0, gateways)
         return None if gateway is None else to_public_gateway(gateway)
 
     def mark_down(self, gateway: Gateway) -> None:
@@ -199,7 +214,7 @@ class Server:
             if (await request.relay_to(gateway)).status == 500:
                 request.mark_down(gateway)
         """
-        mark_gateway_down(self._internal_server.worker, gateway.name)
+        mark_gateway_down(self._runner.worker, gateway.name)
 
     def http_get(
         self, url: str, timeout: float = 1.0, *, headers: Mapping[str, str] | None = None
@@ -221,7 +236,9 @@ class Server:
             result = await request.http_get(f"http://192.0.2.80/route?to={quote(number)}")
             gateway = result.json({}).get("gateway")
         """
-        return self._internal_server.http_get(url, timeout, headers=headers)
+        return MissingAwaitDetector(
+            "http_get", _start_http_lookup(self._runner, ensure_str(url), None, "", timeout, headers)
+        )
 
     def http_post(
         self,
@@ -250,7 +267,9 @@ class Server:
         Example:
             request.http_post("http://192.0.2.80/missed", json.dumps({"to": request.uri.user}))
         """
-        return self._internal_server.http_post(url, body, timeout, content_type, headers=headers)
+        return _start_http_lookup(
+            self._runner, ensure_str(url), as_bytes(body), ensure_str(content_type), timeout, headers
+        )
 
     def sql_query(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlResult]:
         """Run a SELECT on the `[storage]` databases. At most 200 rows and 64 kB are returned.
@@ -270,9 +289,7 @@ class Server:
         Example:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
-        return MappedAwaitable(
-            self._internal_server._start_sql_query(statement, values, timeout, True), _to_public_sql_result
-        )
+        return MappedAwaitable(start_sql_query(self._runner, statement, values, timeout, True), _to_public_sql_result)
 
     def sql_execute(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlChange]:
         """Run an INSERT, UPDATE, DELETE or REPLACE, even if the result is not awaited.
@@ -294,7 +311,15 @@ class Server:
         Example:
             await request.sql_execute("DELETE FROM vouchers WHERE code = :code", code=code)
         """
-        return self._internal_server.sql_execute(statement, timeout=timeout, **values)
+        runner = self._runner
+        if PolicySqlClient not in runner.worker.features:
+            raise RuntimeError("this node has no databases")
+        runner.ensure_worker_owns_request()
+        runner.enforce_async_operation_limit()
+        pending: AsyncOperation = runner.worker.features[PolicySqlClient].start_write(
+            ensure_str(statement), values, timeout
+        )
+        return pending
 
     def send_request(
         self,
@@ -329,12 +354,13 @@ class Server:
         Example:
             server.send_request("NOTIFY", "sip:bob@example.com", headers={"Event": "check-sync"})
         """
-        awaitable = self._internal_server.send_request(
+        awaitable = start_request(
+            self._runner,
             method,
             parse_uri_from_policy(uri).raw,
             headers=format_header_lines(headers),
             body=body,
-            caller=None if from_uri is None else parse_uri_from_policy(from_uri).raw,
+            from_uri=None if from_uri is None else parse_uri_from_policy(from_uri).raw,
             to_uri=b"" if to_uri is None else parse_uri_from_policy(to_uri).raw,
             next_hop=b"" if next_hop is None else parse_uri_from_policy(next_hop).raw,
             timeout=timeout,
@@ -350,7 +376,7 @@ class Server:
         Example:
             calls = request.table("calls_today").increment(user.aor)
         """
-        return Table(self._internal_server.table(name))
+        return Table(open_table(self._runner, name))
 
     def rate_limit(self, name: str, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check a rate limit (an OpenSIPS pipe), and count this use if it is within the limit.
@@ -367,7 +393,14 @@ class Server:
             if not request.rate_limit(f"cps {user.aor}", limit=5):
                 request.reply(503, headers={"Retry-After": "1"})
         """
-        return self._internal_server.pipe(name, limit, algorithm)
+        if check_rate_limit(self._runner.worker, ensure_str(name), limit, algorithm):
+            return True
+        if isinstance(self._runner, ProxyRequest):
+            request = self._runner
+            if request.is_emergency:
+                return True
+            request.rejected_by = REJECTED_BY_RATE_LIMIT + as_bytes(name)
+        return False
 
     def ban(self, address: str, seconds: float) -> bool:
         """Make all nodes drop the traffic of an IP address. Remember that UDP can be spoofed.
@@ -381,7 +414,10 @@ class Server:
         Example:
             request.ban(request.source.host, seconds=3600)
         """
-        return self._internal_server.ban(address, seconds)
+        bans = self._runner.worker.features[PolicyServices].bans
+        if bans is None:
+            raise RuntimeError("ban() needs [flood] enabled = true")
+        return bans.ban(ensure_str(address), seconds)
 
     def translate(self, number: str, plan: int = 1) -> Translation | None:
         """Rewrite a phone number with the rules in the `dialplan` table whose `dpid` column equals `plan`.
@@ -393,7 +429,7 @@ class Server:
             if translation := request.translate(request.uri.user):
                 request.change_uri(user=translation.number)
         """
-        translation = self._internal_server.translate(number, plan)
+        translation = self._runner.worker.features[PolicyServices].dialplan.translate(number, plan)
         if translation is None:
             return None
         return Translation(decode_text(translation.number), decode_text(translation.attrs))
@@ -407,7 +443,15 @@ class Server:
         Example:
             request.count("blocked_calls")
         """
-        self._internal_server.count(name, by)
+        if by < 0:
+            raise ValueError("a counter can only increase; use a profile for values that go up and down")
+        custom_counters = self._runner.worker.features[PolicyServices].custom_counters
+        if custom_counters is None:
+            raise RuntimeError("this node has no custom counters")
+        try:
+            custom_counters.increment(ensure_str(name), by)
+        except KeyError:
+            raise ValueError(f"[metrics] counters has no {ensure_str(name)}") from None
 
     def profile_size(self, name: str, value: str = "") -> int:
         """Return the number of calls in a dialog profile; without `value`, for all its values.
@@ -418,10 +462,11 @@ class Server:
         Example:
             is_busy = request.profile_size("caller", user.aor) > 0
         """
-        return self._internal_server.profile_size(name, value)
+        store = require_call_tracker(self._runner.worker).dialog_tracker.store
+        return store.profiles.count_dialogs(as_bytes(name), as_bytes(value), self._runner.worker.wall)
 
     def _to_public_relay_result(self, outcome: Any) -> RelayResult:
-        return to_public_relay_result(self._internal_server, outcome)
+        return to_public_relay_result(self._runner, outcome)
 
 
 @cache  # ZoneInfo itself keeps only eight zones, and would read the files of others again and again
@@ -434,8 +479,30 @@ def _to_public_sql_result(result: Any) -> SqlResult:
     return SqlResult(rows, result.failure)
 
 
-def create_public_server_api(policy_runner: InternalServer) -> Server:
+def create_public_server_api(policy_runner: PolicyRunner) -> Server:
     """Return the `sipherd.Server` object for a handler that runs without a request."""
     view = Server.__new__(Server)
-    view._internal_server = policy_runner
+    view._runner = policy_runner
     return view
+
+
+def _start_http_lookup(
+    runner: PolicyRunner,
+    url: str,
+    body: bytes | None,
+    content_type: str,
+    timeout: float,
+    headers: Mapping[str, str] | None,
+) -> AsyncOperation:
+    validate_http_request(url, body, content_type)
+    lines = format_http_headers(headers) if headers else ""
+    if body is not None:
+        runner.ensure_worker_owns_request()
+    runner.enforce_async_operation_limit()
+    worker = runner.worker
+    if HttpLookupClient not in worker.features:
+        lookup = HttpLookup()
+        lookup.finish(failed_http_result(LOOKUPS_DISABLED))
+    else:
+        lookup = worker.features[HttpLookupClient].start_lookup(url, body, content_type, timeout, worker.now, lines)
+    return lookup

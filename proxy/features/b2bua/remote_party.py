@@ -28,7 +28,7 @@ class InDialogRequestRecipient:
         self.dialog = dialog
         self.forwarding = forwarding_state
 
-    def takes(self, method: str) -> bool:
+    def supports(self, method: str) -> bool:
         """Return True if a request with `method` should be relayed to this party, and False if this
         server should handle it.
 

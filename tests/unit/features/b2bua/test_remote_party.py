@@ -87,4 +87,4 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supp
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),
         False,
     )
-    assert InDialogRequestRecipient(world.worker, dialog).takes("REFER") == supports_refer
+    assert InDialogRequestRecipient(world.worker, dialog).supports("REFER") == supports_refer
