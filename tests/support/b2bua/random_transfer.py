@@ -12,7 +12,7 @@ from tests.support.b2bua.blind_transfer import CARRIER_SDP, TARGET_SDP, BlindTra
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls import policies
-from tests.support.features.blf_harness import DeskPhone, Harness
+from tests.support.features.blf_harness import DeskPhone
 from tests.support.features.fake_media_relay import FakeRelaySet
 
 PORT = re.compile(r"m=audio (\d+)")
@@ -33,7 +33,6 @@ class RandomTransfer(BlindTransfer):
         self.hung_up: set[str] = set()
         self.byes: dict[str, bytes] = {}
         super().__init__(directory, policy=policies.with_registrar(policy))
-        Harness.last = None  # no recording for the test as a whole
         self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
         self.advance(1)
 

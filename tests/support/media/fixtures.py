@@ -18,7 +18,8 @@ def unchecked_sdp():
     """Switch `checked_sdp` off, for a test whose phones have checkers of their own."""
 
 
-def _watch_simulated_phones(monkeypatch, checkers):
+def watch_simulated_phones(monkeypatch, checkers):
+    """Pass each phone's messages to `checkers[world.log, hostport].observe`."""
     deliver, collect = FakeWorker.deliver, FakeWorker.collect_sent_messages
 
     def deliver_checked(world, data, source, *listener):
@@ -70,7 +71,7 @@ def checked_sdp(request, monkeypatch):
     # Scripted phones never change their o= line, and an ordinary call passes it on.
     checkers = defaultdict(lambda: OfferAnswerChecker(checks_origin=False))
     if "unchecked_sdp" not in request.fixturenames:
-        _watch_simulated_phones(monkeypatch, checkers)
+        watch_simulated_phones(monkeypatch, checkers)
         _watch_socket_phones(monkeypatch, checkers)
     yield
     # The server does not correct the answers of a call that it only relays.

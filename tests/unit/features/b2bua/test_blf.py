@@ -51,6 +51,7 @@ def test_blf_of_parking_slot(tmp_path):
     harness.send(carrier, carrier.request("INVITE", "sip:799@example.com"))
     harness.advance(1)
     assert watcher.blf_states == {"799": "confirmed"}
+    assert [message.status for message in carrier.received].count(200) == 2, "retransmitted until the ACK"
     harness.send(carrier, carrier.ack(carrier.final_response("")))
     harness.send(carrier, carrier.in_dialog("BYE"))
     harness.advance(1)

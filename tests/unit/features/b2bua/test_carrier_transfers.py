@@ -138,6 +138,7 @@ def test_forwarded_sdp_continues_session_after_transfer(tmp_path):
         harness.answer(carrier, CARRIER_SDP + "a=recvonly\r\n")
         assert b"o=- 1 2 IN IP4 198.51.100.7\r\n" in third.final_response().body
         harness.send(third, third.ack(third.final_response()))
+        assert carrier.last("ACK").cseq == carrier.last("INVITE").cseq
 
 
 def test_reason_of_bye_reaches_other_leg(tmp_path):

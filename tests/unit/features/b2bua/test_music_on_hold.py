@@ -296,6 +296,7 @@ def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
         harness.answer(carrier, CARRIER_SDP)
     harness.answer(harness.target, status=486)
     if not is_late:
+        assert "ACK" not in harness.new_methods(carrier), "its re-INVITE has no final response yet"
         harness.answer(carrier, CARRIER_SDP)
     assert media_of(carrier.last("ACK").body) == media_of(hold_sdp_for(CARRIER_SDP))
     assert_reconnected(harness)

@@ -17,7 +17,6 @@ from tests.support.b2bua.blind_transfer import (
     media_of,
 )
 from tests.support.b2bua.transferor_phone import SDP
-from tests.support.features.blf_harness import Harness
 
 
 def test_target_gets_offer_in_invite_and_ack_without_sdp(tmp_path):
@@ -357,7 +356,7 @@ def test_update_from_target_gets_491_once_reinvite_is_retried(tmp_path):
 @pytest.mark.parametrize("status", [0, 200, 300])
 def test_second_fork_of_target_gets_bye_at_any_step(tmp_path, status):
     """The INVITE carried an offer, so the ACK has no SDP."""
-    harness, Harness.last = BlindTransfer(tmp_path), None
+    harness = BlindTransfer(tmp_path)
     third, harness.transferor.status = harness.target, 0
     harness.send(third, third.reply(180, "INVITE"))
     late = third.reply(200, "INVITE", SDP, tag="late", body=TARGET_SDP)

@@ -114,7 +114,7 @@ class LostRetrieval(ParkRetrieval):
 
 
 def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
-    harness, Harness.last = LostRetrieval(tmp_path), None
+    harness = LostRetrieval(tmp_path)
     desk, carrier = harness.desk, harness.carrier
     harness.world.start_worker()
     harness.send(desk, desk.in_dialog("BYE"))
@@ -208,7 +208,7 @@ def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, sta
 
 def call_parking_slot(harness: Harness) -> DeskPhone:
     """Call the parking slot from 101, send the ACK and return that phone."""
-    Harness.last, desk = None, harness.phones["101"]
+    desk = harness.phones["101"]
     harness.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     assert desk.final_response().status == 200
     harness.send(desk, desk.ack(desk.final_response()))
@@ -269,12 +269,13 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
         else:
             await parking_slots(request)
 
-    harness, Harness.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
+    harness = PendingPark(tmp_path, policy=with_registrar(policy))
     for methods in ([], ["INVITE"]):
         NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
         harness.advance(1)
         assert harness.new_methods(harness.target) == methods
         harness.answer(harness.carrier, CARRIER_SDP)
+    harness.send(harness.carrier, harness.carrier.in_dialog("BYE"))  # or the recalls would go on
 
 
 class MediaServerPark(AttendedTransfer):

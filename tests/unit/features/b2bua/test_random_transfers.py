@@ -1,23 +1,32 @@
 """Randomised transfer tests: in any order of events, no party is left without a peer.
 
-recordings/random_transfers.txt has one section per seed: the kind of transfer, the policy and the
-events, their outcome in the notation of conftest.py, and the commands sent to the media relay.
+random_transfers.txt has one section per seed: the kind of transfer, the policy and the events, the messages that each
+phone received, and the commands sent to the media relay.
+
+    102 <- INVITE/1 4000 x2    phone 102 received an INVITE with CSeq 1 and media port 4000, twice
+    102 <- NOTIFY/2 100        a NOTIFY with CSeq 2 and the sipfrag status 100
 """
 
 from __future__ import annotations
 
 import random
+from itertools import groupby
+from pathlib import Path
 
 import pytest
 
 from proxy.dialog.states import DialogEvent, EndReason
+from proxy.sip.message import Message
+from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomAttendedTransfer, RandomTransfer
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
-from tests.unit.features.b2bua.conftest import assert_as_recorded, recording_of
+from tests.support.features.blf_harness import Harness
+from tests.support.recorded import recorded_section
 
+RECORDING = Path(__file__).with_name("random_transfers.txt")
 POLICIES = [
     *(
         policies.transfer_renegotiate,
@@ -112,10 +121,36 @@ def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     assert [command.split()[0] for command in commands[before:]] == ["play"]
 
 
+@pytest.mark.xfail(reason="the dialog record does not store the CSeq of a forwarded BYE")
+def test_notify_after_forwarded_bye_has_another_cseq(tmp_path):
+    harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
+    harness.hang_up("carrier")
+    harness.answer(harness.target, SDP_BY_PARTY["103"])
+    harness.advance(3)
+    assert harness.transferor.last("NOTIFY").cseq != harness.transferor.last("BYE").cseq
+
+
+def summarize_message(message: Message) -> str:
+    """Summarise a message: method or status, CSeq, sipfrag status and media ports."""
+    streams = parse_sdp(extract_sdp(message)).streams
+    media = [f"{stream.port} {stream.direction}".removesuffix(" sendrecv") for stream in streams]
+    kind = message.method if message.is_request else f"{message.status}"
+    sipfrag_status = message.body[8:11].decode() if message.body.startswith(b"SIP/2.0 ") else ""
+    return " ".join(filter(None, [f"{kind}/{message.cseq}", sipfrag_status, *media]))
+
+
+def received_lines(harness):
+    for name, phone in harness.phones.items():
+        for summary, copies in groupby(map(summarize_message, phone.received)):
+            count = len(list(copies))
+            yield f"{name} <- {summary}" + (f" x{count}" if count > 1 else "")
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     rng, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
     harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, rng)
+    Harness.last = None  # the recording judges this test
     happened = [harness.run_random_event() for _ in range(rng.randrange(3, 9))]
     harness.settle()
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
@@ -127,9 +162,10 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     relay = harness.relays and harness.relays.relay
     commands = zip(relay.command_log, relay.commands, strict=True) if relay else ()
     commands = [summary + " exactly" * (b"endpoint-learning" in command) for summary, command in commands]
-    lines = [f"event: {step}" for step in steps] + recording_of(harness)
+    lines = [f"event: {step}" for step in steps] + [*received_lines(harness)]
     lines += [f"relay: {command}" for command in commands]
-    assert_as_recorded(request, f"seed {seed:03}", lines)
+    actual = "\n".join(lines)
+    assert actual == recorded_section(request, RECORDING, f"seed {seed:03}", actual)
     for _ in range(5):  # from here on no phone sends anything
         harness.world.wait(50)
         NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()

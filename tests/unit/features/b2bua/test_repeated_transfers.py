@@ -149,7 +149,8 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
 @pytest.mark.parametrize("step", [STEP_CALLING_TARGET, STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED, b""])
 def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
-    harness, Harness.last = BlindTransfer(tmp_path), None
+    harness = BlindTransfer(tmp_path)
+    Harness.last = None  # no real transfer has the state below
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
     assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
@@ -303,7 +304,7 @@ def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
         is_first = request.source.host == b"192.0.2.2"
         await (transfer_notify_never if is_first else transfer_notify_result)(request)
 
-    harness, Harness.last = kind(tmp_path, policy=with_registrar(policy)), None
+    harness = kind(tmp_path, policy=with_registrar(policy))
     first, carrier = harness.phones["101"], harness.carrier
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(carrier, CARRIER_SDP)
@@ -317,7 +318,7 @@ def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
 
 
 def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
-    harness, Harness.last = LoopbackTransfer(tmp_path), None
+    harness = LoopbackTransfer(tmp_path)
     third = harness.target
     harness.send(third, third.reply(180, "INVITE", tag="late"))
     late = third.reply(200, "INVITE", SDP, tag="late", body=TARGET_SDP)
@@ -331,7 +332,7 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     harness, call = complete_transfer(tmp_path)
-    bridged_calls, third, Harness.last = harness.world.bridged_calls, harness.target, None
+    bridged_calls, third = harness.world.bridged_calls, harness.target
     other = bridged_calls.find_dialog_bridged_to(call).key
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (

@@ -169,6 +169,7 @@ def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     harness.world.start_worker()
     harness.sweep_three_times()
     assert {message.body for message in harness.target.received if message.is_request} == {invite.body}
+    harness.send(carrier, carrier.ack(carrier.final_response()))
 
 
 def assert_refreshed(harness: SessionTimerTransfer, *names: str) -> None:
@@ -257,7 +258,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
         await policies.parking_slots(request)
 
     harness = Harness(tmp_path, "101", policy=policies.with_registrar(policy))
-    Harness.last, phone = None, harness.phones["101"]
+    phone = harness.phones["101"]
     lines = f"{SDP}|{TIMER}"
     harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=lines, body=SDP_BY_PARTY["101"]))
     answer = phone.final_response()

@@ -25,6 +25,16 @@ def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, party, live, steps)
     assert harness.world.dialog_table.count_early_and_active() == (0, int(live[steps]))
 
 
+def test_transferor_is_reconnected_if_target_hangs_up_after_answering(tmp_path):
+    harness = AutoAnswerTransfer(tmp_path)
+    harness.respond_to_pending(1)
+    harness.send(harness.target, harness.target.in_dialog("BYE"))
+    for _ in range(2):
+        harness.respond_to_pending(9, harness.target)
+        harness.advance(40)
+    assert b"m=audio 5000 " in harness.carrier.last("INVITE").body
+
+
 class InboundAttendedTransfer(AttendedTransfer):
     """An attended transfer whose consultation call was placed by the transfer target."""
 

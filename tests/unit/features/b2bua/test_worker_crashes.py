@@ -55,7 +55,7 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
 
 @pytest.mark.parametrize("is_command", [False, True])
 def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch, is_command):
-    harness, Harness.last = Harness(tmp_path, "101", "102", "103"), None
+    harness = Harness(tmp_path, "101", "102", "103")
     third = harness.phones["103"]
     first = harness.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
     second = harness.phones["102"] = Phone("102", "192.0.2.2:5060")
