@@ -18,6 +18,7 @@ from converter.compare.isolated_network import run_isolated
 from converter.compare.scenarios import Scenario
 from tests.support.convert.oracle.cases import Case
 from tests.support.convert.oracle.original import fill_database, is_installed
+from tests.support.sizes import sized
 
 SCRIPT = Path("/etc/kamailio/kamailio.cfg")
 PASSWORDS = ("WITH_MYSQL", "WITH_AUTH", "WITH_IPAUTH", "WITH_ALIASDB", "WITH_NAT")
@@ -41,7 +42,8 @@ def _short_waits(monkeypatch):
     monkeypatch.setattr(comparison, "TIMER_B_WAIT_S", 0.1)
 
 
-@pytest.mark.parametrize("names", [(), PASSWORDS], ids=["open", "passwords"])
+# The script with passwords contains the routes of the open one.
+@pytest.mark.parametrize("names", sized([PASSWORDS], full=[PASSWORDS, ()]), ids=lambda names: "+".join(names))
 def test_converted_default_script_behaves_like_kamailio(default_script, names, tmp_path, capsys):
     status = run(default_script, tmp_path, list(names), "kamailio")
     said = capsys.readouterr().out

@@ -15,8 +15,9 @@ from loadtests.phones.wire import ReceivedSipMessage
 from proxy.errors import ExitStatus
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import SETTINGS, SOURCES, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
+from tests.support.sizes import sized
 
-RELOADS = 8  # tests/e2e/test_endurance.py runs more, with calls
+RELOADS = sized(4, full=8)  # tests/e2e/test_endurance.py runs more, with calls
 
 POLICY = """
 async def on_request(request):

@@ -21,11 +21,13 @@ from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.phone import Phone
 from tests.storage.templates import Templates
+from tests.support.sizes import sized
 from tests.support.storage.redis_fixture import redis_server
 from workers.storage.database import make_engine
 
 __all__ = ["redis_server"]  # fixtures, which pytest finds by name
 
+KINDS = ["sqlite", "mariadb", "postgresql"]
 NUMBERS = itertools.count()
 MakeNode = Callable[..., StorageNode]
 MakePhone = Callable[..., Phone]
@@ -89,7 +91,7 @@ def shared_store(request: pytest.FixtureRequest) -> MariaDb | RedisServer:
     return store
 
 
-@pytest.fixture(params=["sqlite", "mariadb", "postgresql"])
+@pytest.fixture(params=KINDS)
 def kind(request: pytest.FixtureRequest) -> str:
     """Each kind of database, unless the test is marked with `only_on`."""
     return str(request.param)
@@ -98,6 +100,11 @@ def kind(request: pytest.FixtureRequest) -> str:
 def only_on(*kinds: str) -> pytest.MarkDecorator:
     """Limit a database-independent test to some kinds. Spread such tests over the kinds."""
     return pytest.mark.parametrize("kind", kinds)
+
+
+def by_default_on(kind: str) -> pytest.MarkDecorator:
+    """Limit a test to one kind unless SIPHERD_FULL is set, because other tests run its SQL on all kinds."""
+    return only_on(*sized([kind], full=KINDS))
 
 
 @pytest.fixture(scope="session")

@@ -17,6 +17,7 @@ from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import build_register
 from tests.storage.calling import POLICY, SETTINGS, Call
+from tests.storage.conftest import by_default_on
 from tests.support.storage.confirmed_users import confirmed_users
 from workers.control.client import send_command
 from workers.storage.setup import create_tables, upgrade_tables
@@ -109,6 +110,7 @@ def usernames(path: Path) -> set[object]:
         return {row[0] for row in database.execute("SELECT username FROM location")}
 
 
+@by_default_on("mariadb")
 def test_two_servers_share_one_location_table(url, rows, make_node, make_phone):
     """Neither server replaces or deletes rows that only the other knows."""
     nodes = [make_node(f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}').start() for _ in range(2)]
@@ -158,6 +160,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
     assert "alice" in usernames(path)
 
 
+@by_default_on("sqlite")
 def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_phone, sides):
     node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}', SETTINGS.format(mode="realtime", more=""))
     (node.directory / "policy.py").write_text(POLICY)

@@ -11,7 +11,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_COLUMN_PREFIX
 from tests.storage.calling import POLICY, SETTINGS, Call
-from tests.storage.conftest import MakeNode, only_on
+from tests.storage.conftest import MakeNode, by_default_on, only_on
 from tests.support.storage.opensips_dialogs import opensips_row
 
 
@@ -70,6 +70,7 @@ def test_dialogs_are_restored_from_database(url, rows, make_node, sides):
     wait_for(lambda: [r["callid"] for r in rows("SELECT * FROM dialog")] == [calls[3].call_id])
 
 
+@by_default_on("postgresql")
 def test_ended_dialog_is_not_restored_from_stale_row(url, rows, make_node, sides):
     """After a crash before a delayed write, the mapped table takes precedence over the rows."""
     node = node_with(make_node, url, "delayed", "db_update_period = 3600")

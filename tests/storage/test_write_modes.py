@@ -13,7 +13,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import ReceivedSipMessage, build_register
-from tests.storage.conftest import Rows, only_on
+from tests.storage.conftest import Rows, by_default_on, only_on
 from workers.storage.row_writer import SQL_PARAMETER_NAMES_FOR_REFRESH, BulkContactRefresher
 
 WRITE_THROUGH = "single-instance-sql-write-through"
@@ -61,6 +61,7 @@ def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
         assert one == other
 
 
+@by_default_on("mariadb")
 def test_stale_rows_do_not_override_mapped_table(url, rows, make_node, make_phone):
     """After a crash before a delayed write, the mapped table takes precedence over the rows."""
     node = make_node(settings(url, WRITE_BACK, "interval_seconds = 3600")).start()
