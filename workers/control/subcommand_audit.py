@@ -14,6 +14,7 @@ AUDITED_SUBCOMMANDS: Final = frozenset(
     {
         "reload",
         "stop",
+        "upgrade",
         "cdr replay",
         "db create",
         "db upgrade",
