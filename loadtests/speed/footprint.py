@@ -40,9 +40,11 @@ class Footprint(NamedTuple):
 
     counts: dict[str, int]
     lines_by_function: Counter[str]
+    profile: Path
 
 
-def _read_profile(text: str, wakeups: int) -> Footprint:
+def _read_profile(profile: Path, wakeups: int) -> Footprint:
+    text = profile.read_text()
     events = re.findall(r"(?m)^events: (.*)", text)[0].split()
 
     def read_costs(numbers: str) -> Counter[str]:
@@ -58,7 +60,7 @@ def _read_profile(text: str, wakeups: int) -> Footprint:
     for name, pattern in _FUNCTIONS_BY_COUNT.items():
         counts[name] = sum(count for function, count in calls.items() if re.search(f"({pattern})$", function))
     counts |= {"wakeups": wakeups, "system_calls": totals["sysCount"], "instructions": totals["Ir"]}
-    return Footprint(counts, lines)
+    return Footprint(counts, lines, profile)
 
 
 def measure_footprints(operations: Sequence[str], directory: Path) -> dict[str, Footprint]:
@@ -67,7 +69,7 @@ def measure_footprints(operations: Sequence[str], directory: Path) -> dict[str, 
     command += ["-m", "loadtests.nodes.single_messages", *operations]
     output = subprocess.check_output(command, env={**os.environ, "PYTHONHASHSEED": "0"}, text=True)
     return {
-        operation: _read_profile((directory / pid).read_text(), int(wakeups))
+        operation: _read_profile(directory / pid, int(wakeups))
         for operation, (pid, wakeups) in zip(operations, map(str.split, output.splitlines()), strict=True)
     }
 

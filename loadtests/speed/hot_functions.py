@@ -17,7 +17,9 @@ from collections.abc import Collection
 from pathlib import Path
 
 from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.nodes.single_messages import OPERATIONS
 from loadtests.results.command import build_option_parser
+from loadtests.speed.footprint import measure_footprints
 from loadtests.speed.instructions import mangle_module_name, module_of_symbol, run_profiler
 
 _HOT_FUNCTIONS_FILE = PROJECT_ROOT / "proxy/hot_functions.txt"
@@ -32,7 +34,7 @@ _PROFILED_OPERATIONS = (
 # Modules of which the profiled operations run only a part of what a real worker runs.
 _MODULES_WITH_ALL_FUNCTIONS_HOT = (
     *("workers.udp.event_loop", "workers.udp.datagrams", "workers.udp.media", "proxy.sip.address"),
-    *("proxy.registrar.nat_pings", "proxy.dialog.view"),
+    *("proxy.registrar.nat_pings", "proxy.dialog.view", "workers.streams.event_loop"),
 )
 _CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
 
@@ -92,7 +94,9 @@ def main() -> None:
     definitions = _count_symbol_definitions()
     lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in _MODULES_WITH_ALL_FUNCTIONS_HOT)
     with tempfile.TemporaryDirectory() as directory:
-        for profile in run_profiler(_PROFILED_OPERATIONS, 1, Path(directory)).values():
+        profiles = [*run_profiler(_PROFILED_OPERATIONS, 1, Path(directory)).values()]
+        profiles += [each.profile for each in measure_footprints(OPERATIONS, Path(directory)).values()]
+        for profile in profiles:
             callers = _read_callers(profile)
             entries = [
                 f"{module} {linker_glob_for_symbol(module, symbol)}\n"

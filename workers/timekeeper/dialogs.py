@@ -93,7 +93,7 @@ class DialogMaintenance:
             self._answered_call_reporter.tick(now, wall_ms)
 
     def watch_media(self, now: float, wall_ms: int) -> bool:
-        """Have anchored calls checked. Return True if this is needed again within `MEDIA_WATCH_INTERVAL_MS`."""
+        """Check anchored calls. Return True if this is needed again within `MEDIA_WATCH_INTERVAL_MS`."""
         if self._dialog_tracker is None or not self._media_watch.is_active:
             return False
         if not self._outage_check.is_table_outdated(now):

@@ -41,7 +41,7 @@ class ReceivingLeg:
         address: The receiver's signalling address; it may be None once the receiver has sent SDP.
         via_branch: For an initial INVITE, the Via branch, which gets its own offer.
         rejected_offer_count: How many offers of that INVITE the receiver has rejected.
-        requires_relays: True if even a call with a link must not go on without its relay.
+        requires_relays: True if even a call with a link must not continue without its relay.
         continue_session: Fits the SDP into the receiver's offer/answer state. None if that is not
             needed, because the receiver's session is new or comes from the sender alone.
     """
@@ -63,7 +63,7 @@ def produce_sdp(
     """Call `callback` with `message` as `receiver` must get it; at once, unless a relay has to respond.
 
     The relays convert the SDP to the receiver's media profile, and it then continues the receiver's
-    session. `callback` gets None if no relay accepts the SDP, except in a call with a link, which goes on.
+    session. `callback` gets None if no relay accepts the SDP, except in a call with a link, which continues.
     """
     _pass_relay(worker, receiver, message, callback, 0)
 

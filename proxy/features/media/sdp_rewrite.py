@@ -48,7 +48,7 @@ MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it
 def rewrite_sdp(
     media: MediaAnchor, dialog: Dialog, message: Message, receiver: RelayLeg, callback: SdpRewriteCallback
 ) -> None:
-    """Have the call's media relay, if it has one, rewrite a message's SDP for `receiver`."""
+    """Rewrite a message's SDP for `receiver` through the call's media relay, if it has one."""
     text = extract_sdp(message)
     is_relevant = len(text) > 0 or (message.method == "INVITE" and not 0 < message.status < 200)
     current_dialog = media.reload_dialog(dialog) if is_relevant else None
@@ -185,7 +185,7 @@ class PendingSdpRewrite:
         return True
 
     def _request_move(self, session: MediaSession, cause: bytes) -> None:
-        """Have the parties re-INVITEd, unless this exchange itself will tell both of the new session."""
+        """Request re-INVITEs to both parties, unless this exchange itself will tell both of the new session."""
         if self.is_subsequent_offer and is_reinviting(self.dialog):
             return
         move = MediaMove(cause, self.media_anchor.worker.wall_ms, session.relay_name.encode())
