@@ -63,8 +63,7 @@ def _with_inherited(node: ast.stmt) -> ast.stmt:
         file = PRIVATE_BASES.get(ast.unparse(node.bases[0]))
         if file is None:
             break
-        base = ast.parse((ROOT / file).read_text()).body[-1]
-        assert isinstance(base, ast.ClassDef)
+        (base,) = (each for each in ast.parse((ROOT / file).read_text()).body if isinstance(each, ast.ClassDef))
         node.body[1:1] = base.body[1:]  # after the docstring
         node.bases = base.bases
     return node
