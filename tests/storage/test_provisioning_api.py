@@ -25,7 +25,7 @@ from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
-from tests.storage.conftest import only_on
+from tests.storage.conftest import by_default_on, only_on
 from workers.cli.command_line import run_command
 from workers.storage.setup import create_tables
 
@@ -394,6 +394,7 @@ async def on_request(request):
 """
 
 
+@by_default_on("sqlite")
 def test_pbx_account_gets_the_dialled_alias(start, tmp_path):
     policy = 'import sipherd\n@sipherd.on_request("MESSAGE")\nasync def route(request):\n'
     (tmp_path / "policy.py").write_text(policy + "    request.relay(await request.lookup_number())\n")

@@ -328,11 +328,12 @@ def test_server_with_incomplete_files_counts_as_starting(waiter):
         reload_server(waiter.directory)
 
 
-def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
+def test_unreadable_directory_gives_unknown_status(waiter, monkeypatch):
     monkeypatch.setattr(health, "is_runtime_dir_in_use", lambda _: True)
-    (waiter.directory / "processes.table").chmod(0)
+    (directory := waiter.directory / "foreign").mkdir(0)
     with without_root_privileges():
-        assert health.check_health(waiter.directory).status is HealthStatus.UNKNOWN
+        assert health.check_health(directory).status is HealthStatus.UNKNOWN
+    directory.rmdir()
 
 
 def test_reload_waits_for_reload_that_began_after_its_request(waiter, context):
