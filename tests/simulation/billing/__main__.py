@@ -3,6 +3,7 @@
 python -m tests.simulation.billing 0-19999
 python -m tests.simulation.billing 17 --trace
 python -m tests.simulation.billing 0-999 --operator
+python -m tests.simulation.billing 0-999 --pauses
 python -m tests.simulation.billing 0-99 --whole-nodes
 python -m tests.simulation.billing 0-48599 --product
 """
@@ -28,6 +29,7 @@ def main() -> int:
     parser.add_argument("--product", action="store_true", help="let the seeds enumerate all combinations")
     parser.add_argument("--trace", action="store_true", help="print the faults, messages and CDRs")
     parser.add_argument("--operator", action="store_true", help="add restores, resizes, rotations and new node IDs")
+    parser.add_argument("--pauses", action="store_true", help="add pauses of up to 2 s, and orderly restarts")
     parser.add_argument("--whole-nodes", action="store_true", help="use two nodes with two workers each, over UDP")
     parser.add_argument("--failing-writes", action="store_true", help="let dialog writes fail, in plain Python")
     parser.add_argument("--moves", action="store_true", help="let the phones change their addresses")
@@ -40,6 +42,7 @@ def main() -> int:
 def run_seeds(options: argparse.Namespace) -> int:
     # imported only now, when it is known whether the server runs as plain Python
     from tests.simulation.billing.operations import OperatedSimulation
+    from tests.simulation.billing.pauses import PausedSimulation
     from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
     from tests.simulation.billing.whole_nodes import WholeNodeSimulation
     from tests.support.cluster.simulated_machine import Machine
@@ -48,6 +51,7 @@ def run_seeds(options: argparse.Namespace) -> int:
     seeds = [seed for text in options.seeds for seed in range(int(text.split("-")[0]), int(text.split("-")[-1]) + 1)]
     combinations = [*product(*DIMENSIONS.values())] if options.product else []
     simulation: Callable[..., Simulation] = OperatedSimulation if options.operator else Simulation
+    simulation = PausedSimulation if options.pauses else simulation
     gc.freeze()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, ExitStack() as stack:
         if options.whole_nodes:

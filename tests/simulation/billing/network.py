@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from itertools import count
 from math import inf
 from random import Random
@@ -114,6 +115,22 @@ class WorkerNetwork(Network):
         self.node = node
         self._slots = count()
         self._timer_at = self._sweep_at = inf
+        self.paused_until = 0.0
+
+    def pause(self, seconds: float) -> None:
+        """Stop the node. Its messages and timers wait meanwhile."""
+        self.trace(f"* the node pauses for {seconds:.1f} s")
+        self.paused_until = self.scheduler.now + seconds
+
+    def _postpone(self, callback: Callable[..., None], *arguments: object) -> bool:
+        """Schedule a callback for the end of the pause. Return False if the node is running."""
+        if is_paused := self.scheduler.now < self.paused_until:
+            self.scheduler.call_at(self.paused_until, callback, *arguments)
+        return is_paused
+
+    def _arrive(self, party: Party, original: ReceivedSipMessage, data: bytes) -> None:
+        if not self._postpone(self._arrive, party, original, data):
+            super()._arrive(party, original, data)
 
     def end_all_calls(self) -> None:
         self.node.set_time(self.scheduler.now)
@@ -201,7 +218,7 @@ class WorkerNetwork(Network):
         self._schedule_sweep(0)
 
     def _fire_timers(self) -> None:
-        if self.scheduler.now >= self._timer_at:
+        if self.scheduler.now >= self._timer_at and not self._postpone(self._fire_timers):
             self._timer_at = inf
             self.node.set_time(self.scheduler.now)
             self.node.layer.timers.fire_due(self.node.now)
@@ -215,7 +232,7 @@ class WorkerNetwork(Network):
             self.scheduler.call_at(time, self._sweep)
 
     def _sweep(self) -> None:
-        if self.scheduler.now >= self._sweep_at:
+        if self.scheduler.now >= self._sweep_at and not self._postpone(self._sweep):
             self._sweep_at, due_at = inf, self.node.next_sweep_time()
             if due_at <= self.scheduler.now:
                 self.node.set_time(self.scheduler.now)
