@@ -114,6 +114,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
     INJECTOR_BY_FAULT_NAME["age"] = age
     args.faults, args.seconds, args.keepalived = f"age,{args.faults}".rstrip(","), 60 * args.minutes, False
+    args.first = None
     report, has_passed = run_load_test(args, directory, _ExtendedPair)
     memory = {
         f"node {node} {title.removeprefix('sipherd: ')}": [

@@ -16,6 +16,10 @@ A call may fail only in a split brain, or if it changed in the last
 moment before its node was cut off. The report lists those calls as "excused": they do not fail the
 test.
 
+With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
+as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
+cluster, and then completes a rolling upgrade. Version 1.0.0 needs `--relays none`.
+
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
 
@@ -49,6 +53,7 @@ INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], Non
     "workers": ActiveStandbyPair.inject_worker_crashes,
     "pause": ActiveStandbyPair.inject_pause,
     "restart": ActiveStandbyPair.inject_restart,
+    "upgrade": ActiveStandbyPair.inject_standby_upgrade,
     "reload": ActiveStandbyPair.inject_reloads,
     "drain": ActiveStandbyPair.inject_graceful_shutdown,
     "spool": ActiveStandbyPair.inject_unwritable_cdr_file,
@@ -144,6 +149,8 @@ def run_load_test(
         network.enter_namespace(PHONES_NAMESPACE),
         closing(UserAgentEventLoop(args.seed, 0 if args.relays == "none" else _PACKET_INTERVAL_S)) as agent_network,
     ):
+        for node in pair.nodes:
+            node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
         agent_network.run_during(lambda: pair.start(users))  # the carriers must respond to health checks
         place_calls(agent_network, pair, args)
@@ -176,6 +183,7 @@ def main() -> int:
         seed=1,
     )
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
+    parser.add_argument("--first", type=Path, help="compiled source tree of the version that both nodes start with")
     return run_load_test_and_print_report(run_load_test, parser.parse_args())
 
 

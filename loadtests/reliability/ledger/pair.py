@@ -14,7 +14,7 @@ from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
 from loadtests.nodes.node_relay import NodeRelay
-from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
+from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
@@ -52,7 +52,11 @@ class HighAvailabilityNode(Sipherd):
             policy = setup.add_anchoring(policy)
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n")
         (self.directory / "routing.py").write_text(policy)
-        create_tables(self.database_url)
+        if self.source_root == PROJECT_ROOT:
+            create_tables(self.database_url)
+        else:  # an older version has its own schema
+            command = [sys.executable, "-m", "workers", "db", "create", "-c", str(self.config_path)]
+            subprocess.run(command, cwd=self.source_root, stdout=subprocess.DEVNULL, check=True)
 
     def erase_disk(self) -> None:
         """Simulate a replaced disk: empty the node's runtime directory and recreate the database tables."""
@@ -270,6 +274,13 @@ class ActiveStandbyPair:
         """Restart the active server. It keeps the virtual IP, unless keepalived moves it."""
         self.active_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
         self.active_node.spawn()
+        time.sleep(seconds)
+
+    def inject_standby_upgrade(self, seconds: float) -> None:
+        """Restart the standby with the version in this source tree, as one step of a rolling upgrade."""
+        self.standby_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
+        self.standby_node.source_root = PROJECT_ROOT
+        self.standby_node.spawn()
         time.sleep(seconds)
 
     def inject_reloads(self, seconds: float) -> None:

@@ -118,7 +118,9 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     assert rollback.counters == running.state.counters
 
 
+@pytest.mark.parametrize("running", [RECORDED / "running-0.1.0.tar.xz"], ids=["0.1.0"], indirect=True)
 def test_policy_tables_are_created_by_upgrade_and_inherited(running):
+    """Only this version lacks `[tables]`. For later ones, a new table needs a restart."""
     tables = {"notes": TableSettings(capacity=100)}
     config = running.config.model_copy(update={"tables": tables})
     resources, family = take_over(running, config, child_specs(config))
