@@ -498,7 +498,7 @@ def test_compiled_classes_declare_their_fields():
 def test_only_the_dialog_package_touches_the_encoded_dialog_record():
     """See rule R33."""
     sources = [path for package in ("proxy", "workers") for path in (ROOT / package).rglob("*.py")]
-    assert {path.parent for path in sources if ".encoded_record" in path.read_text()} == {ROOT / "proxy/dialog"}
+    assert {path.parent for path in sources if "encoded_record" in path.read_text()} == {ROOT / "proxy/dialog"}
 
 
 def test_no_module_imports_from_a_test_module():

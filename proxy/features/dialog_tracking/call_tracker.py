@@ -168,6 +168,8 @@ class CallTracker(DialogObserver):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
+            if dialog.has_bridge_state():  # a transfer's NOTIFY may follow, and must not reuse this CSeq
+                dialog.on_in_dialog_request(forwarding_state.message)
             if dialog.has_flag(KEEPALIVE_FLAGS):
                 self.byes.remember_pending_bye(dialog)
         elif method in _SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.rejects_requests_after_end:

@@ -121,7 +121,6 @@ def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     assert [command.split()[0] for command in commands[before:]] == ["play"]
 
 
-@pytest.mark.xfail(reason="the dialog record does not store the CSeq of a forwarded BYE")
 def test_notify_after_forwarded_bye_has_another_cseq(tmp_path):
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     harness.hang_up("carrier")
