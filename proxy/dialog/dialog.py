@@ -246,7 +246,7 @@ class Dialog(DialogView):
         was rewritten, `nat_address` is its real address if that differs from the Contact, and
         `flags` are the leg's flags.
         """
-        callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
+        callee = _make_callee_response(response, socket, destination, contact, nat_address, flags)
         self.commit_change(_apply_provisional, (self, callee), True)
 
     def on_answer(
@@ -261,7 +261,7 @@ class Dialog(DialogView):
         """Record in the dialog a 2xx to the INVITE, which is being forwarded to the caller. The
         other arguments describe the callee that answered, as for `on_provisional`.
         """
-        callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
+        callee = _make_callee_response(response, socket, destination, contact, nat_address, flags)
         self.commit_change(_apply_answer, (self, callee), True)
 
     def on_ack(self, is_for_2xx: bool = False) -> None:
@@ -559,6 +559,19 @@ def make_dialog(store: DialogStore, key: bytes, encoded_dialog: bytes, cas_token
     dialog.reload_count = dialog._previous_state = 0
     dialog.staged_optional_fields = None
     return dialog
+
+
+@cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(  # type: ignore[untyped-decorator]
+    response=Message, flags=cython.int, callee=CalleeResponse
+)
+def _make_callee_response(
+    response: Message, socket: bytes, destination: bytes, contact: bytes, nat_address: bytes, flags: int
+) -> CalleeResponse:
+    callee = CalleeResponse.__new__(CalleeResponse)
+    callee.response, callee.local_socket_address, callee.branch_destination = response, socket, destination
+    callee.contact, callee.public_address_behind_nat, callee.dialog_leg_flags = contact, nat_address, flags
+    return callee
 
 
 # -- the changes that the methods above commit -------------------------------------------------------------------------

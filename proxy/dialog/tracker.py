@@ -54,7 +54,7 @@ from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.view import Party
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
-from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
+from proxy.limits.counters import CORRUPT_SHM_RECORDS, CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.opensips_hash import cluster_wide_dialog_id
@@ -209,8 +209,14 @@ class DialogTracker:
         """Return the dialog stored under a key, or None."""
         if self.store.commit_retry_queue:
             self.store.commit_retry_queue.write_changes(key)
-        payload, cas_token = self.store.read_record(key)
-        return None if payload is None else make_dialog(self.store, key, payload, cas_token)
+        payload = self.store.table.read(key)  # `read_record` would allocate a tuple for every message
+        if payload is None:
+            return None
+        if not is_record_well_formed(payload):
+            self.store.counters.add(CORRUPT_SHM_RECORDS, 1)
+            return None
+        cas_token = self.store.table.cas_token_of_last_read_record
+        return make_dialog(self.store, key, payload, cas_token)
 
     def find_party(self, reference: CallPartyReference) -> Party | None:
         """Return a party in the current state of its call; None if the call or the leg is gone."""

@@ -121,21 +121,12 @@ class CalleeResponse:
     it differs from the Contact because of NAT. The flags are `LEG_FLAG_*` bits for the dialog leg.
     """
 
-    def __init__(
-        self,
-        response: Message,
-        local_socket_address: bytes,
-        branch_destination: bytes,
-        contact: bytes,
-        public_address_behind_nat: bytes,
-        dialog_leg_flags: int,
-    ) -> None:
-        self.response = response
-        self.local_socket_address = local_socket_address
-        self.branch_destination = branch_destination
-        self.contact = contact
-        self.public_address_behind_nat = public_address_behind_nat
-        self.dialog_leg_flags = dialog_leg_flags
+    response: Message
+    local_socket_address: bytes
+    branch_destination: bytes
+    contact: bytes
+    public_address_behind_nat: bytes
+    dialog_leg_flags: int
 
 
 def extract_sdp_to_store(message: Message) -> bytes:
