@@ -30,6 +30,15 @@ BLF_HEADERS = {"Event": "dialog", "Accept": "application/dialog-info+xml", "Cont
 METHODS = ("SUBSCRIBE", "MESSAGE", "OPTIONS", "NOTIFY", "PUBLISH", "REFER", "INFO")
 
 
+@pytest.fixture
+def provider_kit(tmp_path):
+    """The two files exactly as printed in docs/provider.md."""
+    for name, text in zip(("sipherd.toml", "routing.py"), PROVIDER, strict=False):
+        (tmp_path / name).write_text(text)
+    certificate(tmp_path, "sip.example.com", stem="tls")
+    return PolicyKit(settings=tmp_path / "sipherd.toml", users={"+4930555100": "secret", "+4930555900": "secret"})
+
+
 def send_as_alice(kit: PolicyKit, method: str, uri: str, **more: object) -> list[Sent]:
     """Send a request from a local user, authenticating if challenged."""
     return kit.request(method, uri, caller=ALICE, password="secret", **more)
@@ -107,11 +116,13 @@ VOICEMAIL_INVITE = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
         ("OPTIONS", "192.0.2.1:5060 405 Method Not Allowed"),
     ],
 )
-def test_provider_guide_example_routes_calls(tmp_path, situation, expected):
-    """Uses the two files exactly as printed in docs/provider.md."""
-    for name, text in zip(("sipherd.toml", "routing.py"), PROVIDER, strict=False):
-        (tmp_path / name).write_text(text)
-    certificate(tmp_path, "sip.example.com", stem="tls")
-    kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"+4930555100": "secret"})
+def test_provider_guide_example_routes_calls(provider_kit, situation, expected):
     down = partial(rejected_by_carrier, status=503)
-    assert expected in [str(datagram) for datagram in SITUATIONS.get(situation, down)(kit)]
+    assert expected in [str(datagram) for datagram in SITUATIONS.get(situation, down)(provider_kit)]
+
+
+@pytest.mark.parametrize(("caller", "limit"), [(ALICE, 2), ("sip:+4930555900@example.com", 30)])
+def test_provider_guide_gives_a_pbx_its_own_call_limit(provider_kit, caller, limit):
+    sent = [provider_kit.request("INVITE", EXTERNAL_URI, caller=caller, password="secret") for _ in range(limit + 1)]
+    assert all(each[-1].message.is_request for each in sent[:-1])
+    assert str(sent[-1][-1]).endswith("486 Too many calls")
