@@ -18,6 +18,8 @@ cdef class CallIdsOfDrainingWorker:
     cpdef bint add(self, uint32_t call_id_hash) except *
     @cython.locals(offset="size_t")
     cpdef remove(self, uint32_t call_id_hash)
+    @cython.locals(index="size_t", stored_hash="uint32_t")
+    cpdef remove_all_except(self, CallIdsOfDrainingWorker retained)
     @cython.locals(index="uint32_t", stored_hash="uint32_t", _=int)
     cdef size_t _find_slot(self, uint32_t call_id_hash) except 0
 

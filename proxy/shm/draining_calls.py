@@ -98,6 +98,13 @@ class CallIdsOfDrainingWorker:
         if self.arena.u32(offset) == call_id_hash:
             self.arena.put_u32(offset, _SLOT_TOMBSTONE)
 
+    def remove_all_except(self, retained: CallIdsOfDrainingWorker) -> None:
+        """Remove the hashes that are not in `retained`."""
+        for index in range(HASH_SLOT_COUNT):
+            stored_hash = self.arena.u32(_HASH_TABLE_OFFSET + 4 * index)
+            if stored_hash > _SLOT_TOMBSTONE and not retained.contains_call(stored_hash):
+                self.remove(stored_hash)
+
     def _find_slot(self, call_id_hash: int) -> int:
         """Return the offset of the hash table slot that holds `call_id_hash`, or else of the free
         slot where it would go.
@@ -105,7 +112,7 @@ class CallIdsOfDrainingWorker:
         `MAX_DRAINING_CALLS` guarantees that a free slot exists.
         """
         index = _first_probe_slot(call_id_hash)
-        for _ in range(HASH_SLOT_COUNT):
+        for _ in range(_SLOT_INDEX_MASK + 1):
             stored_hash = self.arena.u32(_HASH_TABLE_OFFSET + 4 * index)
             if stored_hash in (call_id_hash, _SLOT_FREE):
                 break

@@ -11,6 +11,5 @@ cdef Py_ssize_t _PREFETCH_DISTANCE
 @cython.final
 cdef class TransactionCensus:
     cdef readonly Py_ssize_t pending_count, pending_invite_count
-    cdef readonly set call_id_hashes
     @cython.locals(buckets=list, index=Py_ssize_t, transaction=Transaction)
-    cdef _scan(self, TransactionTable table, bint is_server, bint lists_calls)
+    cdef _scan(self, TransactionTable table, bint is_server, object on_call)

@@ -327,9 +327,9 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    assert TransactionCensus(kit.world.layer, True).call_id_hashes == {
-        hash_call_id(datagram.message.call_id) for datagram in sent
-    }
+    calls = set()
+    TransactionCensus(kit.world.layer, calls.add)
+    assert calls == {hash_call_id(datagram.message.call_id) for datagram in sent}
     kit.answer(sent[-1], 200)
     kit.advance(33)
     assert kit.world.transaction_and_timer_counts() == (0, 0, 0)

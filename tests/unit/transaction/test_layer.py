@@ -312,7 +312,9 @@ def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
     bench.receive(response_message(200, "BYE"))
-    assert TransactionCensus(bench.layer, True).call_id_hashes == {4711}
+    calls = set()
+    TransactionCensus(bench.layer, calls.add)
+    assert calls == {4711}
 
 
 def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
@@ -367,10 +369,9 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench.call()
     bench.serve()
     assert TransactionCensus(bench.layer).pending_invite_count == 1
-    assert (TransactionCensus(bench.layer).pending_count, TransactionCensus(bench.layer, True).call_id_hashes) == (
-        2,
-        {hash_call_id(b"c1")},
-    )
+    calls = set()
+    assert TransactionCensus(bench.layer, calls.add).pending_count == 2
+    assert calls == {hash_call_id(b"c1")}
     bench.respond(486)
     bench.receive(response_message(486))
     assert (

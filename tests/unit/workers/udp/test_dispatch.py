@@ -237,8 +237,7 @@ def test_expired_messages_are_not_retried(context):
 
 def test_draining_worker_keeps_calls_it_sent_requests_in(monkeypatch):
     draining_calls, live = CallIdsOfDrainingWorker.create(), {5, 6}
-    census = SimpleNamespace(call_id_hashes=live)
-    monkeypatch.setattr("workers.udp.draining.TransactionCensus", lambda *_, **__: census)
+    monkeypatch.setattr("workers.udp.draining.TransactionCensus", lambda _, on_call: [*map(on_call, live)])
     publisher = DrainingCallRegistry(draining_calls, None)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
@@ -251,8 +250,11 @@ def test_draining_worker_keeps_calls_it_sent_requests_in(monkeypatch):
     live.symmetric_difference_update({5, 7})
     publisher.remove_finished_calls()
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
-    publisher.announce_call_to_new_workers(5)
+    publisher.publish_call_ids_of_outgoing_messages([(texts[0], None, 0, SimpleNamespace(call_id_hash=5))])
     assert draining_calls.contains_call(5), "a new call with the same Call-ID"
+    monkeypatch.setattr("workers.udp.draining.MAX_DRAINING_CALLS", len(live))
+    publisher.remove_finished_calls()
+    assert draining_calls.contains_call(5), "an incomplete census removes nothing"
 
 
 @pytest.mark.parametrize("message_kind", ["lookup", "internal message", "datagram"])
