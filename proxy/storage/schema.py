@@ -13,6 +13,7 @@ from sqlalchemy import (
     CHAR,
     BigInteger,
     Column,
+    Connection,
     DateTime,
     Float,
     Index,
@@ -26,6 +27,7 @@ from sqlalchemy import (
     UniqueConstraint,
 )
 from sqlalchemy.dialects import mysql
+from sqlalchemy.event import listens_for
 from sqlalchemy.sql import quoted_name
 from sqlalchemy.types import UserDefinedType
 
@@ -280,9 +282,18 @@ dr_rules_table = _table(
     Column("sort_profile", _UNSIGNED_INT, nullable=True),
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
-    Index("dr_rules_prefix_idx", "prefix", postgresql_ops={"prefix": "varchar_pattern_ops"}),
+    Index("dr_rules_prefix_idx", "prefix"),
     info=_INFO_FOR_TABLE_THAT_MAY_BE_MISSING,
 )
+
+
+@listens_for(next(iter(dr_rules_table.indexes)), "before_create")
+def _index_prefix_for_like(index: Index, connection: Connection, **_: object) -> None:
+    """Let PostgreSQL use the index for LIKE. As an argument of `Index`, this would always import that slow dialect."""
+    if connection.dialect.name == POSTGRESQL:
+        index.dialect_kwargs["postgresql_ops"] = {"prefix": "varchar_pattern_ops"}
+
+
 dr_carriers_table = _table(
     "dr_carriers",
     _id_column(),

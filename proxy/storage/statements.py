@@ -9,12 +9,13 @@ to one table in any order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import cache
-from typing import Any, Final, NamedTuple
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sqlalchemy import BindParameter, Table, TextClause, bindparam, delete, select, text
-from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.dialects import mysql
 from sqlalchemy.sql import Select
 from sqlalchemy.sql.dml import Delete, Insert
 
@@ -22,6 +23,9 @@ from proxy.dialog.rows import VARS_COLUMN_PREFIX
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema
 from proxy.storage.schema import POSTGRESQL
+
+if TYPE_CHECKING:
+    from sqlalchemy.dialects import postgresql, sqlite
 
 MAX_ROW_VERSION_AS_HEX: Final = "f" * 16
 
@@ -73,10 +77,13 @@ LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location_table, "kv_store"
 DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog_table, "vars", VARS_COLUMN_PREFIX)
 ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
-UPSERT_BUILDER_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
-    "sqlite": sqlite.insert,
-    POSTGRESQL: postgresql.insert,
-}
+ON_CONFLICT_DIALECTS: Final = frozenset({"sqlite", POSTGRESQL})
+
+
+def _build_dialect_insert(table: Table, dialect: str) -> sqlite.Insert | postgresql.Insert:
+    """Build an INSERT that supports ON CONFLICT. Only the dialect in use is imported, because that is slow."""
+    insert: sqlite.Insert | postgresql.Insert = import_module(f"sqlalchemy.dialects.{dialect}").insert(table)
+    return insert
 
 
 def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) -> Insert:
@@ -86,8 +93,8 @@ def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) 
     prefix_length = version_column.version_prefix_length
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
-    if dialect in UPSERT_BUILDER_BY_DIALECT:
-        insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
+    if dialect in ON_CONFLICT_DIALECTS:
+        insert = _build_dialect_insert(table, dialect)
         new, old = insert.excluded, f"{table.name}."
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
@@ -127,7 +134,7 @@ def build_update_for_contact_refresh(dialect: str) -> TextClause:
     not be committed. The other dialects count each updated row as one.
     """
     end = LOCATION_VERSION_COLUMN.version_prefix_length + 16
-    if dialect in UPSERT_BUILDER_BY_DIALECT:
+    if dialect in ON_CONFLICT_DIALECTS:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
             f"kv_store = :now || substr(kv_store, {end + 1}) "
@@ -213,8 +220,8 @@ def upsert_tombstone(dialect: str) -> Insert:
     """
     table = schema.removed_contacts_table
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
-    if dialect in UPSERT_BUILDER_BY_DIALECT:
-        insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
+    if dialect in ON_CONFLICT_DIALECTS:
+        insert = _build_dialect_insert(table, dialect)
         new = insert.excluded
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: new[name] for name in names}, where=new.version > table.c.version
@@ -247,8 +254,8 @@ def build_upsert_for_row_version(dialect: str) -> Insert | TextClause:
     a subscriber or a gateway.
     """
     table = schema.provisioned_row_versions_table
-    if dialect in UPSERT_BUILDER_BY_DIALECT:
-        insert = UPSERT_BUILDER_BY_DIALECT[dialect](table)
+    if dialect in ON_CONFLICT_DIALECTS:
+        insert = _build_dialect_insert(table, dialect)
         names = [column.name for column in table.columns if not column.primary_key]
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: insert.excluded[name] for name in names}

@@ -7,8 +7,8 @@ so a caller is shown as busy from the first ring.
 
 from __future__ import annotations
 
+from html import escape  # xml.sax.saxutils would import an HTTP client
 from typing import Final
-from xml.sax.saxutils import escape, quoteattr
 
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import Target
@@ -102,14 +102,14 @@ def build_dialog_info_party_xml(party_uri: bytes) -> str:
     except BadMessage:  # possibly truncated
         user = b""
     return (
-        f"<identity display={_xml_attribute(user)}>{escape(_xml_text(party_uri))}</identity>"
+        f"<identity display={_xml_attribute(user)}>{escape(_xml_text(party_uri), quote=False)}</identity>"
         f"<target uri={_xml_attribute(party_uri)}/>"
     )
 
 
 def _xml_attribute(value: bytes) -> str:
     """Return a value as a quoted XML attribute."""
-    return quoteattr(_xml_text(value))
+    return '"' + escape(_xml_text(value), quote=False).replace('"', "&quot;") + '"'
 
 
 def _xml_text(value: bytes) -> str:

@@ -15,12 +15,15 @@ from workers.system.pure_python import use_pure_python_unless_fully_compiled
 # raised by Rust extension modules when out of memory; not importable
 RUST_PANIC_EXCEPTION_NAME = "PanicException"
 EXIT_INTERRUPTED = 130  # shell convention for SIGINT
+_COMMAND_GC_THRESHOLD = 200_000  # more objects than a command's imports create
 
 
 def main() -> None:
     """Run the command line; report expected errors as a message and an exit status."""
     use_pure_python_unless_fully_compiled()
     atexit.register(gc.freeze)  # collecting the imported modules at exit would take a quarter of a command's time
+    if sys.argv[1:2] != ["run"]:
+        gc.set_threshold(_COMMAND_GC_THRESHOLD)
     try:
         try:
             raise SystemExit(run_command(sys.argv[1:]))

@@ -28,13 +28,24 @@ def build_child_process_specs(config: Config) -> list[ChildProcessSpec]:
     if config.needs_storage_process:
         storage_grace_s = grace_s + _STORAGE_SHUTDOWN_GRACE_S
         optional_specs.append(
-            ChildProcessSpec("storage", storage.run, shutdown_grace_s=storage_grace_s, starts_before_workers=True)
+            ChildProcessSpec(
+                "storage",
+                storage.run,
+                shutdown_grace_s=storage_grace_s,
+                starts_before_workers=True,
+                shared_imports=("asyncio", "workers.runtime.recurrence"),
+            )
         )
     if config.dialog.enabled:
         optional_specs.append(ChildProcessSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s))
     if config.cluster.is_clustering_enabled:
         optional_specs.append(
-            ChildProcessSpec("clusterer", clusterer.run, shutdown_grace_s=grace_s + _CLUSTERER_SHUTDOWN_GRACE_S)
+            ChildProcessSpec(
+                "clusterer",
+                clusterer.run,
+                shutdown_grace_s=grace_s + _CLUSTERER_SHUTDOWN_GRACE_S,
+                shared_imports=("asyncio",),
+            )
         )
     if stream_endpoints(config):
         optional_specs.append(

@@ -217,12 +217,16 @@ class ChildProcessSpec:
     shutdown_grace_s: float = 5.0
     upgrade_grace_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
     starts_before_workers: bool = False  # started before the workers, which wait for it
+    # modules that several processes need, and that would otherwise be imported by each after the fork
+    shared_imports: tuple[str, ...] = ()
 
     def load_entry_point(self) -> Callable[[ChildProcessContext], int]:
         """Import and return the function that this kind of child process runs.
 
         If the supervisor calls this before forking, the children share the imported code with it.
         """
+        for module in self.shared_imports:
+            _import_and_freeze(module)
         return import_entry_point(self.entry_point) if isinstance(self.entry_point, str) else self.entry_point
 
     def process_title(self, index: int) -> str:
@@ -231,11 +235,14 @@ class ChildProcessSpec:
 
 
 def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcessContext], int]:
-    """Import `module` and return its function `name`, the main function of a child process.
+    """Import `module` and return its function `name`, the main function of a child process."""
+    _import_and_freeze(module)
+    function: Callable[[ChildProcessContext], int] = getattr(sys.modules[module], name)
+    return function
 
-    The imported objects live as long as the process, so `gc.freeze` excludes them from garbage
-    collection.
-    """
+
+def _import_and_freeze(module: str) -> None:
+    """Import a module without garbage collection, because its objects live as long as the process."""
     if module not in sys.modules:
         gc.disable()
         try:
@@ -243,8 +250,6 @@ def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcess
         finally:
             gc.freeze()
             gc.enable()
-    function: Callable[[ChildProcessContext], int] = getattr(sys.modules[module], name)
-    return function
 
 
 def run_child_entry_point(process_context: ChildProcessContext, spec: ChildProcessSpec) -> int:

@@ -70,7 +70,7 @@ def split_into_write_chunks(
 
 def dialect_family(dialect: Dialect) -> str:
     """Return which SQL syntax an SQLAlchemy dialect uses: "sqlite", "postgresql" or "mysql"."""
-    return dialect.name if dialect.name in statements.UPSERT_BUILDER_BY_DIALECT else "mysql"
+    return dialect.name if dialect.name in statements.ON_CONFLICT_DIALECTS else "mysql"
 
 
 def _compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:

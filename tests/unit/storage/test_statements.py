@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, NullPool, create_engine, select
+from sqlalchemy import Connection, NullPool, create_engine, create_mock_engine, select
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.schema import CreateTable
@@ -158,3 +158,10 @@ def test_latest_removal_is_recorded(database):
     for before, left in ((300, 1), (301, 0)):
         database.execute(statements.delete_old_tombstones(), {"before": before})
         assert len([*database.execute(statements.select_tombstones(), {"since": 300})]) == left
+
+
+def test_postgresql_indexes_rule_prefixes_for_like():
+    sent = []
+    engine = create_mock_engine("postgresql://", lambda ddl, *_: sent.append(str(ddl.compile(dialect=engine.dialect))))
+    schema.METADATA.create_all(engine, [schema.dr_rules_table], checkfirst=False)
+    assert sent[-1].endswith("(prefix varchar_pattern_ops)")
