@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from proxy.shm.draining_calls import MAX_DRAINING_CALLS, CallIdsOfDrainingWorker
 from proxy.sip.scanner import datagram_call_id_hash
-from proxy.transaction.census import TransactionCensus
 from proxy.transaction.layer import QueuedOutgoingDatagram, TransactionLayer
+from workers.udp.census import TransactionCensus
 
 
 class DrainingCallRegistry:
@@ -20,7 +20,7 @@ class DrainingCallRegistry:
         self.transaction_layer = transaction_layer
         # Requests wait during each census, and a Python set would make it several times slower.
         self._live_calls = CallIdsOfDrainingWorker.create()
-        TransactionCensus(transaction_layer, published.add)
+        self.census = TransactionCensus(transaction_layer, published)
 
     def publish_call_ids_of_outgoing_messages(self, outbox: list[QueuedOutgoingDatagram]) -> None:
         """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
@@ -38,6 +38,6 @@ class DrainingCallRegistry:
         The new workers then stop passing messages of those calls to this worker.
         """
         self._live_calls.clear()
-        TransactionCensus(self.transaction_layer, self._live_calls.add)
+        self.census = TransactionCensus(self.transaction_layer, self._live_calls)
         if self._live_calls.used_slot_count < MAX_DRAINING_CALLS:  # otherwise some are missing
             self.shared_call_id_hash_set.remove_all_except(self._live_calls)

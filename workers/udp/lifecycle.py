@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.features.new_bindings.replication_wait import NewBindingWait
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from proxy.transaction.census import TransactionCensus
 from workers.system.descriptors import EPOLLEXCLUSIVE
+from workers.udp.census import TransactionCensus
 from workers.udp.draining import DrainingCallRegistry
 from workers.udp.shutdown import (
     must_senders_fail_over,
@@ -217,7 +217,11 @@ class WorkerLifecycle:
     def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
         layer = self.worker.transaction_layer
-        if layer.capacity_slots_used < _MANY_TRANSACTIONS or self.worker.now >= self.census_at + _SLOW_CENSUS_S:
+        registry = self.event_loop.call_id_publisher_while_draining
+        has_many = layer.capacity_slots_used >= _MANY_TRANSACTIONS
+        if has_many and registry is not None:
+            self.census = registry.census  # it takes one every second
+        elif not has_many or self.worker.now >= self.census_at + _SLOW_CENSUS_S:
             self.census, self.census_at = TransactionCensus(layer), self.worker.now
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_acks_or_retransmissions()

@@ -21,16 +21,17 @@ from proxy.core.targets import make_target_behind_nat
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_BRANCHES
 from proxy.registrar.lookup import target_for
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.sip.message import parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
-from proxy.transaction.census import TransactionCensus
 from tests.support.calls.bench import register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.features.gateway_calls import callee_sends
 from tests.support.sizes import sized
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
+from workers.udp.census import TransactionCensus
 
 PHONES = ("bob", "bob2", "bob3")
 STATUSES = (100, 180, 183, 200, 302, 401, 404, 408, 480, 486, 487, 500, 503, 603)
@@ -327,9 +328,10 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    calls = set()
-    TransactionCensus(kit.world.layer, calls.add)
-    assert calls == {hash_call_id(datagram.message.call_id) for datagram in sent}
+    calls = CallIdsOfDrainingWorker.create()
+    TransactionCensus(kit.world.layer, calls)
+    assert calls.used_slot_count == 2
+    assert all(calls.contains_call(hash_call_id(datagram.message.call_id)) for datagram in sent)
     kit.answer(sent[-1], 200)
     kit.advance(33)
     assert kit.world.transaction_and_timer_counts() == (0, 0, 0)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, TCP
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
-from proxy.transaction.census import TransactionCensus
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
 from proxy.transaction.states import TransactionCounterId, TransactionEvent, TransactionMatchResult, TransactionState
 from proxy.transaction.timers import TimerConfig
+from workers.udp.census import TransactionCensus
 
 CALLER = Address.parse(b"192.0.2.1", 5060)
 CALLEE = Address.parse(b"192.0.2.2", 5060)
@@ -312,9 +313,9 @@ def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
     bench.receive(response_message(200, "BYE"))
-    calls = set()
-    TransactionCensus(bench.layer, calls.add)
-    assert calls == {4711}
+    calls = CallIdsOfDrainingWorker.create()
+    TransactionCensus(bench.layer, calls)
+    assert (calls.used_slot_count, calls.contains_call(4711)) == (1, True)
 
 
 def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
@@ -369,9 +370,9 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench.call()
     bench.serve()
     assert TransactionCensus(bench.layer).pending_invite_count == 1
-    calls = set()
-    assert TransactionCensus(bench.layer, calls.add).pending_count == 2
-    assert calls == {hash_call_id(b"c1")}
+    calls = CallIdsOfDrainingWorker.create()
+    assert TransactionCensus(bench.layer, calls).pending_count == 2
+    assert (calls.used_slot_count, calls.contains_call(hash_call_id(b"c1"))) == (1, True)
     bench.respond(486)
     bench.receive(response_message(486))
     assert (

@@ -237,7 +237,7 @@ def test_expired_messages_are_not_retried(context):
 
 def test_draining_worker_keeps_calls_it_sent_requests_in(monkeypatch):
     draining_calls, live = CallIdsOfDrainingWorker.create(), {5, 6}
-    monkeypatch.setattr("workers.udp.draining.TransactionCensus", lambda _, on_call: [*map(on_call, live)])
+    monkeypatch.setattr("workers.udp.draining.TransactionCensus", lambda _, calls: [*map(calls.add, live)])
     publisher = DrainingCallRegistry(draining_calls, None)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]

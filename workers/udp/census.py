@@ -6,11 +6,11 @@ pass with prefetching.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import cython
 
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.matching import TransactionTable
@@ -24,14 +24,14 @@ _PREFETCH_DISTANCE = 64  # in buckets, of which most are empty
 
 
 class TransactionCensus:
-    """A snapshot of a transaction layer. `on_call` receives the Call-ID hash of each transaction."""
+    """A snapshot of a transaction layer. `calls` receives the Call-ID hash of each transaction."""
 
-    def __init__(self, layer: TransactionLayer, on_call: Callable[[int], object] | None = None) -> None:
+    def __init__(self, layer: TransactionLayer, calls: CallIdsOfDrainingWorker | None = None) -> None:
         self.pending_count = self.pending_invite_count = 0  # without a final response; the latter only as server
-        self._scan(layer.server_transactions, True, on_call)
-        self._scan(layer.client_transactions, False, on_call)
+        self._scan(layer.server_transactions, True, calls)
+        self._scan(layer.client_transactions, False, calls)
 
-    def _scan(self, table: TransactionTable, is_server: bool, on_call: Callable[[int], object] | None) -> None:
+    def _scan(self, table: TransactionTable, is_server: bool, calls: CallIdsOfDrainingWorker | None) -> None:
         buckets: list[Any] = table.buckets
         for index in range(len(buckets) if table.transaction_count else 0):
             prefetch_item(buckets, (index + _PREFETCH_DISTANCE) & table.bucket_mask)
@@ -41,6 +41,6 @@ class TransactionCensus:
                     self.pending_count += 1
                     if is_server and transaction.method == "INVITE":
                         self.pending_invite_count += 1
-                if on_call is not None:
-                    on_call(transaction.call_id_hash or datagram_call_id_hash(transaction.datagram))
+                if calls is not None:
+                    calls.add(transaction.call_id_hash or datagram_call_id_hash(transaction.datagram))
                 transaction = transaction.next_in_bucket

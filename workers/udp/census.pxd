@@ -1,5 +1,6 @@
 cimport cython
 
+from proxy.shm.draining_calls cimport CallIdsOfDrainingWorker
 from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.transaction.layer cimport Transaction
 from proxy.transaction.matching cimport TransactionTable
@@ -12,4 +13,4 @@ cdef Py_ssize_t _PREFETCH_DISTANCE
 cdef class TransactionCensus:
     cdef readonly Py_ssize_t pending_count, pending_invite_count
     @cython.locals(buckets=list, index=Py_ssize_t, transaction=Transaction)
-    cdef _scan(self, TransactionTable table, bint is_server, object on_call)
+    cdef _scan(self, TransactionTable table, bint is_server, CallIdsOfDrainingWorker calls)
