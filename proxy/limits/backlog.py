@@ -21,7 +21,7 @@ _OVERLOAD_AFTER_S: Final = 1.5
 _OVERLOAD_DELAY_S: Final = 0.4  # just below T1: from there on, senders retransmit (RFC 3261 §17.1.1.1)
 _OVERLOAD_ENDS_AFTER_S: Final = 1.0  # without shedding
 _MAX_QUEUE_FILL: Final = 0.75
-_MIN_PAUSE_S: Final = 0.2  # a CPU quota and the scheduler stop a process for less
+_MIN_PAUSE_S: Final = 0.1  # a CPU quota stops a process for less
 # At half of its capacity, a worker needs the length of a pause to catch up, and more for the retransmissions.
 _RECOVERY_PER_PAUSE: Final = 3.0
 _MAX_RECOVERY_S: Final = 8.0  # per backlog, because a policy that blocks looks like a series of pauses
@@ -37,6 +37,7 @@ class BacklogMonitor:
         self._shedder = shedder
         self._read_queue_fill = read_queue_fill
         self._backlog_since = inf
+        self._paused_s = 0.0  # in the current backlog; a starved worker has many short pauses
         self._observed_at = self._recovering_until = self._overloaded_until = -inf
 
     def on_pause(self, pause_s: float, now: float) -> None:
@@ -52,8 +53,11 @@ class BacklogMonitor:
         shedder = self._shedder
         has_backlog = delay_s > shedder.target_queue_delay_s
         self._backlog_since = min(self._backlog_since, now) if has_backlog else inf
-        if (pause_s := min(delay_s, now - self._observed_at)) > _MIN_PAUSE_S:
-            self.on_pause(pause_s, now)
+        if not has_backlog:
+            self._paused_s = 0.0
+        elif (pause_s := min(delay_s, now - self._observed_at)) > _MIN_PAUSE_S:
+            self._paused_s += pause_s
+            self.on_pause(self._paused_s, now)
         self._observed_at = now
         is_full = has_backlog and not shedder.shed_fraction and self._read_queue_fill() > _MAX_QUEUE_FILL
         is_behind = is_full or delay_s > min(_OVERLOAD_DELAY_S, shedder.max_message_age_s)

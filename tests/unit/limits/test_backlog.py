@@ -108,6 +108,18 @@ def test_pause_at_half_capacity_fails_nothing(flow, scheduler, queue_limit, paus
 
 
 @flows
+@pytest.mark.parametrize("wait_s", [0.1, 0.15, 0.3, 1.0])
+@pytest.mark.parametrize("starved_s", [2, 5])
+def test_seconds_of_starvation_fail_nothing(flow, wait_s, starved_s):
+    worker = Worker(flow)
+    worker.offer(0.3, 12)
+    worker.slice_s, worker.wait_s = 0.01, wait_s
+    worker.run(until=worker.now + starved_s)
+    worker.wait_s = 0.0
+    assert worker.run().keys() == {"served"}
+
+
+@flows
 @schedulers
 def test_load_just_below_capacity_is_served_without_drops(flow, scheduler):
     worker = Worker(flow, scheduler)
