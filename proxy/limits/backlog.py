@@ -20,6 +20,7 @@ _DROP_STALE_AFTER_S: Final = 0.5  # of backlog; retransmissions of stateless req
 _OVERLOAD_AFTER_S: Final = 1.5
 _OVERLOAD_DELAY_S: Final = 0.4  # just below T1: from there on, senders retransmit (RFC 3261 §17.1.1.1)
 _OVERLOAD_ENDS_AFTER_S: Final = 1.0  # without shedding
+_RELAPSE_WINDOW_S: Final = 5.0  # a new backlog continues the last overload, or each lull would cost seconds of delay
 _MAX_QUEUE_FILL: Final = 0.75
 _MIN_PAUSE_S: Final = 0.1  # a CPU quota stops a process for less
 # At half of its capacity, a worker needs the length of a pause to catch up, and more for the retransmissions.
@@ -73,4 +74,6 @@ class BacklogMonitor:
         return has_backlog or is_overloaded
 
     def _is_sustained(self, now: float) -> bool:
+        if now < self._overloaded_until + _RELAPSE_WINDOW_S:
+            return True
         return now - self._backlog_since > (_MAX_RECOVERY_S if now < self._recovering_until else _OVERLOAD_AFTER_S)

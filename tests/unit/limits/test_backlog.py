@@ -158,6 +158,16 @@ def test_sustained_overload_is_rejected_and_then_ends(flow, scheduler, queue_lim
     assert not worker.shedder.is_shedding
 
 
+@pytest.mark.parametrize(("lull_s", "rejects_at_once"), [(5, True), (12, False)])
+def test_overload_resumes_quickly_after_a_short_lull(lull_s, rejects_at_once):
+    worker = Worker(CALL)
+    worker.offer(2, 3)
+    worker.offer(0.1, lull_s)
+    before = worker.run(until=worker.offered_until - 0.5)["rejected"]
+    worker.offer(5, 2)
+    assert (worker.run(until=worker.offered_until - 1)["rejected"] > before) == rejects_at_once
+
+
 def test_endless_pauses_count_as_overload():
     shedder = LoadShedder(OverloadRules())
     monitor = BacklogMonitor(shedder, lambda: 0.0)
