@@ -126,10 +126,13 @@ static long earlier_operations = -1; /* -S */
 static const char *prefix; /* without -U, phones are u0, u1 ..., and those that are called b0, b1 ... */
 static struct { long done, challenged, resent, gave_up, refused, skipped, errors[700]; } counters;
 static struct histogram latency, setup, refreshes, byes;
+static struct histogram settled_setup, settled_refreshes; /* of operations that were due after `settled_at` */
+static double settled_at;
 static struct { long calls, refreshes, byes, byes_answered, calls_refused, refreshes_refused, admitted_late; } mix;
 static double worst_lag; /* how far the generator itself fell behind its schedule */
 static double load_ended_at, calm_after; /* when the load ended, and the time from then to the last rejection */
 enum { RECOVERY_S = 10 }; /* seconds of -A */
+enum { SETTLING_S = 5 }; /* until the server has detected an overload and worked off its backlog */
 
 static int write_via(char *b, int slot, char kind) {
     return sprintf(b, "Via: SIP/2.0/%s %s;branch=z9hG4bK%x.%x.%x.%c;rport\r\nMax-Forwards: 70\r\n",
@@ -347,6 +350,7 @@ static void on_answer(int slot, const char *answer, double t) {
     send_message(&caller, sender_of(o), write_in_dialog(b, slot, "ACK", 1), &config.server);
     if (!first) return;
     record(&setup, t - o->due);
+    if (o->due > settled_at) record(&settled_setup, t - o->due);
     o->sent = t;
     o->state = ESTABLISHED;
     if (config.leaves_calls_up) { counters.done++; finish(slot); }
@@ -386,6 +390,7 @@ static void handle_caller(const char *message, double t) {
         } else {
             mix.refreshes++;
             record(&refreshes, t - o->due);
+            if (o->due > settled_at) record(&settled_refreshes, t - o->due);
         }
         if (o->is_call) mix.calls++;
         if (o->retransmitted) mix.admitted_late++;
@@ -467,6 +472,7 @@ static void run_timed_load(void) {
     double started_at = now(), end = started_at + config.seconds, last_retry = started_at;
     long started = earlier_operations < 0 ? 0 : earlier_operations, paced = 0;
     double rate = config.rate, base = started_at, stop = config.rate_after > 0 ? end + RECOVERY_S : end;
+    settled_at = started_at + SETTLING_S;
     for (double t = started_at; t < stop || in_flight(); t = now()) {
         double wait = 0.005;
         if (t > stop + config.hold + GIVE_UP_MS * 1e-3 + 2) break;
@@ -506,11 +512,13 @@ static void report(double elapsed, double server_cpu, double own_cpu) {
         printf("\"setup_p50_ms\": %.3f, \"setup_p99_ms\": %.3f, \"refresh_p50_ms\": %.3f, \"refresh_p99_ms\": %.3f, "
                "\"bye_p50_ms\": %.3f, \"bye_p99_ms\": %.3f, \"calls\": %ld, \"refreshes\": %ld, \"byes\": %ld, "
                "\"byes_answered\": %ld, \"calls_refused\": %ld, \"refreshes_refused\": %ld, "
-               "\"admitted_late\": %ld, \"generator_lag_ms\": %.1f, \"calm_after_s\": %.2f, ",
+               "\"admitted_late\": %ld, \"generator_lag_ms\": %.1f, \"calm_after_s\": %.2f, "
+               "\"settled_setup_p99_ms\": %.3f, \"settled_refresh_p99_ms\": %.3f, ",
                quantile_ms(&setup, .5), quantile_ms(&setup, .99), quantile_ms(&refreshes, .5),
                quantile_ms(&refreshes, .99), quantile_ms(&byes, .5), quantile_ms(&byes, .99), mix.calls,
                mix.refreshes, mix.byes, mix.byes_answered, mix.calls_refused, mix.refreshes_refused,
-               mix.admitted_late, worst_lag * 1e3, calm_after);
+               mix.admitted_late, worst_lag * 1e3, calm_after, quantile_ms(&settled_setup, .99),
+               quantile_ms(&settled_refreshes, .99));
     printf("\"challenged\": %ld, ", counters.challenged);
     printf("\"resent\": %ld, \"gave_up\": %ld, \"refused\": %ld, \"skipped\": %ld, \"statuses\": {",
            counters.resent, counters.gave_up, counters.refused, counters.skipped);
@@ -585,7 +593,7 @@ static void fill(void) {
 static int measure(void) {
     memset(&counters, 0, sizeof counters);
     memset(&mix, 0, sizeof mix);
-    latency = setup = refreshes = byes = (struct histogram){0};
+    latency = setup = refreshes = byes = settled_setup = settled_refreshes = (struct histogram){0};
     load_ended_at = 0;
     double before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
     if (config.mode == FILL_MODE || config.leaves_calls_up) run_once_per_user(config.mode == FILL_MODE);

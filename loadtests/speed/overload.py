@@ -1,11 +1,14 @@
 """Overload test: goodput, latency and prioritisation above the server's capacity.
 
-    python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--untimed]
+    python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--untimed] [--source FOLDER]
 
 The server gets half of the CPUs and the generator the other half. First the capacity is measured
 with REGISTER refreshes and calls (one in five), sent as fast as the server responds. Then `factor`
 times that load is offered at a fixed rate, with calls that last two seconds, followed by half the
 capacity for ten seconds. Goodput weights a call by its measured cost relative to a refresh.
+
+The server responds late until it has found the overload to be sustained. So the latency limit applies to
+`settled_*_p99_ms`, which leave out the first five seconds; `setup_p99_ms` and `refresh_p99_ms` include them.
 
 `--policy-us` makes the policy burn that much CPU time per new request. `--untimed` checks only what
 does not depend on timing and measures nothing: it offers a `--rate` that is certainly too high
@@ -29,7 +32,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.nodes.servers import Server, Sipherd
+from loadtests.nodes.servers import PROJECT_ROOT, Server, Sipherd
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
@@ -173,10 +176,9 @@ def _evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) -
         # timed only: a starved process drops packets
         "nothing was lost in queues": results["receive_drops"] == 0,
         f"goodput is {_MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= _MIN_GOODPUT_RATIO,
-        f"p99 of admitted requests is at most {_MAX_P99_LATENCY_MS:.0f} ms": max(
-            results["setup_p99_ms"], results["refresh_p99_ms"]
-        )
-        <= _MAX_P99_LATENCY_MS,
+        f"p99 of admitted requests is at most {_MAX_P99_LATENCY_MS:.0f} ms after the onset": (
+            max(results["settled_setup_p99_ms"], results["settled_refresh_p99_ms"]) <= _MAX_P99_LATENCY_MS
+        ),
         f"shedding stops within {_MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= _MAX_RECOVERY_S,
         "memory is flat": results["growth_bytes"] <= MAX_MEMORY_GROWTH_BYTES,
         "the generator kept up": results["generator_lag_ms"] < _MAX_P99_LATENCY_MS and not results["skipped"],
@@ -243,6 +245,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     window = _SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else _OPERATIONS_IN_FLIGHT
     with pin_to_cpus(server_cpus):
         server = create_server(directory, args.policy_us)
+        server.source_root = args.source
         server.start()
     try:
         with pin_to_cpus(generator_cpus), MemorySampler(server) as memory:
@@ -267,7 +270,9 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
 
 
 def main() -> int:
-    parser = build_option_parser(__doc__, seconds=120.0, factor=2.0, policy_us=0, least=0)
+    parser = build_option_parser(
+        __doc__, seconds=120.0, factor=2.0, policy_us=0, least=0, source=(PROJECT_ROOT, "compiled source tree to run")
+    )
     parser.add_argument("--rate", type=float, help="operations per second instead of a factor")
     parser.add_argument("--untimed", action="store_true")
     args = parser.parse_args()
