@@ -66,6 +66,8 @@ def attended_transfer(site: Deployment) -> None:
         answering = pool.submit(accept, site.phones[1])
         assert desk.request(second, "INVITE").status == 200
         answering.result()
+        # If the REFER arrives before Asterisk has bridged the consultation, it may stop sending RTP to the transferee.
+        check_echo(site.phones[1], desk)
         refer_to = f"Refer-To: <{second.target}?Replaces={quote(_replaces(second))}>\r\n"
         assert (response := desk.request(first, "REFER", refer_to)).status == 202, response
         _complete_transfer(site, desk, first)
