@@ -82,7 +82,10 @@ class Layout:
             cluster |= {"id": self.place_of(node) + 1, "tags": {"vip": {"address": self.sip_ip_of(node)}}}
 
 
-_PAIR_FAULTS: Final = ("power cut", "shutdown", "blackout", "relay restart", "relay crash", "relay control cut")
+_PAIR_FAULTS: Final = (
+    *("power cut", "shutdown", "blackout", "pause", "restart"),
+    *("relay restart", "relay crash", "relay control cut"),
+)
 LAYOUTS: Final = {
     layout.name: layout
     for layout in (

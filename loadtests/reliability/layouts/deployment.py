@@ -116,6 +116,10 @@ class Deployment(ABC):
         """Kill or start the shared database; this needs real processes."""
         raise NotImplementedError
 
+    def pause(self, node: int, seconds: float) -> None:
+        """Suspend all processes of a node, and schedule their resumption; this needs real processes."""
+        raise NotImplementedError
+
     async def start_relay(self, node: int) -> None:
         """Start a node's rtpengine unless it is running; this needs real processes."""
         raise NotImplementedError

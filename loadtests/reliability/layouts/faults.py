@@ -13,6 +13,7 @@ from loadtests.reliability.layouts.deployment import Deployment, Sleep
 _DETECTION_S: Final = 1.0
 _TAKEOVER_S: Final = 3.0  # until the peers count a node as down
 _BLACKOUT_S: Final = 15.0
+_PAUSE_S: Final = 2.0
 
 
 class Fault(NamedTuple):
@@ -46,6 +47,27 @@ async def _fail_node(deployment: Deployment, is_clean: bool) -> AsyncIterator[No
 
 def _survives_failover(layout: Layout, state: str, _places: Sequence[int]) -> bool:
     return state != "outage" and state not in layout.lost_in_failover
+
+
+@asynccontextmanager
+async def _pause_node(deployment: Deployment) -> AsyncIterator[None]:
+    """Suspend a node. The cases continue at once, so their requests wait in its sockets."""
+    deployment.pause(deployment.serving[-1], _PAUSE_S)
+    yield
+    await Sleep(_PAUSE_S)
+
+
+@asynccontextmanager
+async def _restart_node(deployment: Deployment) -> AsyncIterator[None]:
+    """Restart a node that keeps its address."""
+    node = deployment.serving[-1]
+    await deployment.stop(node)
+    await deployment.start_all([node])
+    yield
+
+
+def _survives_interruption(_layout: Layout, state: str, _places: Sequence[int]) -> bool:
+    return state != "outage"
 
 
 @asynccontextmanager
@@ -118,6 +140,8 @@ FAULTS: Final = {
     "power cut": Fault(partial(_fail_node, is_clean=False), _survives_failover),
     "shutdown": Fault(partial(_fail_node, is_clean=True), _survives_failover),
     "blackout": Fault(_black_out, _survives_blackout),
+    "pause": Fault(_pause_node, _survives_interruption, needs_real_processes=True),
+    "restart": Fault(_restart_node, _survives_interruption),
     "site link": Fault(_separate_sites, _survives_separation),
     "database outage": Fault(_fail_database_and_node, _survives_without_database, needs_real_processes=True),
     "relay restart": Fault(partial(_fail_relay, restarts=True), _has_media, needs_real_processes=True),

@@ -179,6 +179,10 @@ class ProcessDeployment(Deployment):
         self.nodes[node].suspend_all_processes()
         self.nodes[node].kill_all_processes()
 
+    def pause(self, node: int, seconds: float) -> None:
+        self.nodes[node].suspend_all_processes()
+        self.scheduler.call_later(seconds, self.nodes[node].resume_all_processes)
+
     def is_serving(self, node: int) -> bool:
         start = self._start_by_node.get(node)
         return start is not None and start.done() and start.exception() is None
