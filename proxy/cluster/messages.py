@@ -111,6 +111,9 @@ whose heartbeat has a steady clock, because earlier versions do not know it.
 ANYCAST_HANDOVER (22): a datagram for a transaction in progress on the receiving node; see
 `workers/runtime/anycast_messages.py`.
 
+ANYCAST_CALL_DUE (32): the body of a worker's BRIDGED_LEG_WORK_DUE message. The sender has stored a
+step in a call that belongs to another node.
+
 ANYCAST_DATAGRAM_COPY (23): a bare datagram. A request means that the sender is processing it. A
 response means that the sender does not need it and that the receiver may have forwarded the same
 request.
@@ -169,6 +172,7 @@ class FrameKind(IntEnum):
     HISTORY_EVENT_BATCH = 26
     HEALTH = 30
     NODE_REPORT = 31
+    ANYCAST_CALL_DUE = 32
 
 
 class HelloMessage(NamedTuple):

@@ -6,7 +6,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from proxy.cluster.messages import FrameKind
-from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
+from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.clusterer.failed_peers import find_successor
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _MAX_REMEMBERED_REQUESTS: Final = 1_000
 _MAX_PASSES_PER_PEER: Final = 4  # retransmissions count too
+_CALL_DUE_PREFIX: Final = bytes((BRIDGED_LEG_ACTION_DUE_IPC_TYPE,))  # no SIP message starts with it
 
 
 class AnycastForwarder:
@@ -44,6 +45,11 @@ class AnycastForwarder:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
         cluster.register_frame_handler(FrameKind.ANYCAST_HANDOVER, self._on_relayed_frame)
         cluster.register_frame_handler(FrameKind.ANYCAST_DATAGRAM_COPY, self._on_broadcast_sip_message)
+        cluster.register_frame_handler(FrameKind.ANYCAST_CALL_DUE, self._on_call_due)
+
+    def _on_call_due(self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
+        message = _CALL_DUE_PREFIX + frame.body
+        self._push_to_worker(self._find_owning_worker(message), LISTENER_ID_FOR_IPC_MESSAGES, b"", message)
 
     def _on_relayed_frame(self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         self._deliver_to_local_worker(AnycastDatagram.decode(frame.body))
@@ -64,8 +70,11 @@ class AnycastForwarder:
         for it handles the message instead.
         """
         if message[0] == ANYCAST_BROADCAST_MESSAGE_TYPE:
+            kind, body = FrameKind.ANYCAST_DATAGRAM_COPY, message[1:]
+            if body.startswith(_CALL_DUE_PREFIX):
+                kind, body = FrameKind.ANYCAST_CALL_DUE, body[1:]
             for cluster, link in links_to_reachable_peers(self._clusters_by_id.values()):
-                cluster.outbox.send_frame(link, FrameKind.ANYCAST_DATAGRAM_COPY, 0, message[1:])
+                cluster.outbox.send_frame(link, kind, 0, body)
         elif message[0] == ANYCAST_DATAGRAM_MESSAGE_TYPE:
             self._send_to_node(int.from_bytes(message[1:3], "little"), message[3:])
 

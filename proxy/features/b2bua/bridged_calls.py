@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
 from proxy.core.client_request import AckRequest
@@ -26,10 +26,12 @@ from proxy.features.b2bua.loopback import InternalRequestInjector
 from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.media.receiving_leg import ReceivingLeg, produce_sdp
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
-from proxy.features.uac.dialog_client import DialogRequest
+from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.sip.placeholder_sdp import build_hold_sdp
 from proxy.sip.sdp import extract_sdp
+
+_REPLICATION_LEAD_S: Final = 0.05  # a changed record must leave for the peers before the notification does
 
 
 class BridgedCalls:
@@ -95,6 +97,14 @@ class BridgedCalls:
         """
         if not self.send_to_owning_worker(dialog_key, dialog_key):
             self.in_dialog_sender.send_due_requests_for_dialog(dialog_key)
+        self._notify_owning_node(dialog_key)
+
+    def _notify_owning_node(self, dialog_key: bytes) -> None:
+        """Notify the anycast peers if one of them owns the dialog. Its sweep would take seconds to find the change."""
+        broadcast = self.worker.send_to_anycast_peers
+        if broadcast is not None and self.in_dialog_sender.load_owned_dialog(dialog_key) is None:
+            notification = OneShotCallback(partial(broadcast, _encode_worker_message(dialog_key, dialog_key)))
+            self.worker.transaction_layer.timers.start(self.worker.now, _REPLICATION_LEAD_S, notification, 0)
 
     def send_to_owning_worker(self, dialog_key: bytes, internal_message: bytes) -> bool:
         """Send an internal message to the worker that handles the Call-ID of the dialog `dialog_key`.
@@ -102,10 +112,8 @@ class BridgedCalls:
         `internal_message` is a dialog key or a SIP response; see `BridgeManager.on_worker_message`.
         Return False, without sending, if this worker handles that Call-ID itself.
         """
-        call_id, hand_over = dialog_key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
-        data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", internal_message])
-        kind = BRIDGED_LEG_ACTION_DUE_IPC_TYPE.to_bytes(1, "little")
-        return hand_over is not None and hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", kind + data)
+        data, hand_over = _encode_worker_message(dialog_key, internal_message), self.worker.hand_over_to_call_id_owner
+        return hand_over is not None and hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", data)
 
     def end_call(self, key: bytes, reason: EndReason) -> None:
         """End the call with the dialog key `key`, unless it has already ended."""
@@ -207,3 +215,9 @@ class BridgedCalls:
             retry = partial(self.send_ack_and_bye_for_unwanted_2xx, dialog_key, callee_tag, sdp_answer)
             party.dialog.store.queue_commit_retry(retry)
         return ack
+
+
+def _encode_worker_message(dialog_key: bytes, body: bytes) -> bytes:
+    """Return an internal message that is routed by the dialog's Call-ID, like a datagram."""
+    call_id = dialog_key.partition(b"\0")[0]
+    return b"%c\r\nCall-ID: %b\r\n\r\n%b" % (BRIDGED_LEG_ACTION_DUE_IPC_TYPE, call_id, body)

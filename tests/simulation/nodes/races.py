@@ -117,6 +117,18 @@ async def lose_ringing(case: Case) -> None:
     await expect("the caller to hear ringing", lambda: "ringing" in events, 4)
 
 
+async def retrieve_at_other_node(case: Case) -> None:
+    """The parked and the retrieving call belong to different nodes, which must not wait for their next sweeps."""
+    phone, colleague, slot = await case.phone(0), await case.phone(1), case.new_number("7", 4)
+    parked, transferor = await case.connect(case.carrier(0), phone)
+    await case.refer(transferor, slot)
+    await expect("the call to be parked", lambda: transferor.ended_at)
+    await Sleep(1)
+    before, retrieving = parked.received_reinvite_count, case.dial(colleague, slot)
+    await expect("the parked caller to be connected", lambda: parked.received_reinvite_count > before, 0.6)
+    await case.talk(retrieving, parked)
+
+
 RACES: Final[list[tuple[str, Race]]] = [
     *product(("anycast", "sites"), [call_new_binding]),
     *(("anycast", partial(return_with_ended_calls, absence_s=seconds)) for seconds in (1, 20)),
@@ -125,6 +137,7 @@ RACES: Final[list[tuple[str, Race]]] = [
     ("anycast", cancel_behind_broken_link),
     ("anycast", reject_during_detection),
     ("anycast", lose_ringing),
+    ("anycast", retrieve_at_other_node),
 ]
 
 
