@@ -27,7 +27,7 @@ from sqlalchemy import (
     UniqueConstraint,
 )
 from sqlalchemy.dialects import mysql
-from sqlalchemy.event import listens_for
+from sqlalchemy.event import listen
 from sqlalchemy.sql import quoted_name
 from sqlalchemy.types import UserDefinedType
 
@@ -287,12 +287,13 @@ dr_rules_table = _table(
 )
 
 
-@listens_for(next(iter(dr_rules_table.indexes)), "before_create")
 def _index_prefix_for_like(index: Index, connection: Connection, **_: object) -> None:
     """Let PostgreSQL use the index for LIKE. As an argument of `Index`, this would always import that slow dialect."""
     if connection.dialect.name == POSTGRESQL:
         index.dialect_kwargs["postgresql_ops"] = {"prefix": "varchar_pattern_ops"}
 
+
+listen(next(iter(dr_rules_table.indexes)), "before_create", _index_prefix_for_like)
 
 dr_carriers_table = _table(
     "dr_carriers",

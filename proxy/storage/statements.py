@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sqlalchemy import BindParameter, Table, TextClause, bindparam, delete, select, text
@@ -82,8 +81,13 @@ ON_CONFLICT_DIALECTS: Final = frozenset({"sqlite", POSTGRESQL})
 
 def _build_dialect_insert(table: Table, dialect: str) -> sqlite.Insert | postgresql.Insert:
     """Build an INSERT that supports ON CONFLICT. Only the dialect in use is imported, because that is slow."""
-    insert: sqlite.Insert | postgresql.Insert = import_module(f"sqlalchemy.dialects.{dialect}").insert(table)
-    return insert
+    if dialect == POSTGRESQL:
+        from sqlalchemy.dialects import postgresql
+
+        return postgresql.insert(table)
+    from sqlalchemy.dialects import sqlite
+
+    return sqlite.insert(table)
 
 
 def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) -> Insert:
