@@ -31,7 +31,8 @@ from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.sip.placeholder_sdp import build_hold_sdp
 from proxy.sip.sdp import extract_sdp
 
-_REPLICATION_LEAD_S: Final = 0.05  # a changed record must leave for the peers before the notification does
+# A notification is useless until the changed record has reached the peer, so it is delayed and repeated.
+_PEER_NOTIFICATION_DELAYS_S: Final = (0.05, 0.5, 2.5)
 
 
 class BridgedCalls:
@@ -103,8 +104,9 @@ class BridgedCalls:
         """Notify the anycast peers if one of them owns the dialog. Its sweep would take seconds to find the change."""
         broadcast = self.worker.send_to_anycast_peers
         if broadcast is not None and self.in_dialog_sender.load_owned_dialog(dialog_key) is None:
-            notification = OneShotCallback(partial(broadcast, _encode_worker_message(dialog_key, dialog_key)))
-            self.worker.transaction_layer.timers.start(self.worker.now, _REPLICATION_LEAD_S, notification, 0)
+            notify = partial(broadcast, _encode_worker_message(dialog_key, dialog_key))
+            for delay_s in _PEER_NOTIFICATION_DELAYS_S:
+                self.worker.transaction_layer.timers.start(self.worker.now, delay_s, OneShotCallback(notify), 0)
 
     def send_to_owning_worker(self, dialog_key: bytes, internal_message: bytes) -> bool:
         """Send an internal message to the worker that handles the Call-ID of the dialog `dialog_key`.
