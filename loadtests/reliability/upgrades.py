@@ -170,16 +170,20 @@ class _UpgradeTestRun:
 
     async def _run_failing_upgrade(self, upgrade_number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
-        old_versions = set(self.server.versions_by_pid().values())
-        restarts_before = self._count_restarts()
+        old_versions = set(await self._list_versions())
+        restarts_before = await asyncio.to_thread(self._count_restarts)
         await self._install_and_upgrade(f"{upgrade_number + 2}-failing", _BROKEN_VERSION_SOURCE_EDITS, "upgrade failed")
         deadline = time.monotonic() + UPGRADE_TIMEOUT_S
-        while not (versions := set(self.server.versions_by_pid().values())) or versions - old_versions:
+        while not (versions := set(await self._list_versions())) or versions - old_versions:
             if time.monotonic() > deadline:
                 self.problems.append(f"not rolled back: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
-        self.expected_restarts += self._count_restarts() - restarts_before
+        self.expected_restarts += await asyncio.to_thread(self._count_restarts) - restarts_before
+
+    async def _list_versions(self) -> list[str]:
+        """Return the version of each process. A thread waits, or the wait would count as a gap in the responses."""
+        return list((await asyncio.to_thread(self.server.versions_by_pid)).values())
 
     def _count_restarts(self) -> int:
         """Return how many processes the supervisor has restarted so far."""
@@ -191,7 +195,7 @@ class _UpgradeTestRun:
         if self.args.failing:
             await self._run_failing_upgrade(upgrade_number)
         self.upgrade_durations_s.append(await self._install_and_upgrade(version, {}, f" upgraded version={version} "))
-        versions = list(self.server.versions_by_pid().values())
+        versions = await self._list_versions()
         if versions[0] != version or versions.count(version) < 3 + self.server.udp_worker_count:
             self.problems.append(f"upgrade to {version}: {versions}")
         await asyncio.sleep(0.5)
@@ -212,7 +216,7 @@ class _UpgradeTestRun:
         await asyncio.sleep(1.0)
         for upgrade_number in range(self.args.times):
             await self.upgrade(upgrade_number)
-            self.resource_samples.append(take_sample(self.server, float(upgrade_number)))
+            self.resource_samples.append(await asyncio.to_thread(take_sample, self.server, float(upgrade_number)))
             print(f"{upgrade_number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr)
             await asyncio.sleep(self.args.pause)
         if reload_task is not None:

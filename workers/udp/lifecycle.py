@@ -75,6 +75,7 @@ class WorkerLifecycle:
         self.stopping_since = self.last_final_invite_response_at = 0.0
         self.must_senders_fail_over = False  # during the shutdown
         self.census, self.census_at = TransactionCensus(self.worker.transaction_layer), 0.0
+        self.last_layer_size = 0  # in capacity slots, at the last progress report
         self.pending_invite_count = 0  # INVITEs without a final response
         # called when rejecting starts or stops
         self.on_request_rejection_change = on_request_rejection_change
@@ -216,17 +217,24 @@ class WorkerLifecycle:
 
     def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
-        layer = self.worker.transaction_layer
-        registry = self.event_loop.call_id_publisher_while_draining
-        has_many = layer.capacity_slots_used >= _MANY_TRANSACTIONS
-        if has_many and registry is not None:
-            self.census = registry.census  # it takes one every second
-        elif not has_many or self.worker.now >= self.census_at + _SLOW_CENSUS_S:
-            self.census, self.census_at = TransactionCensus(layer), self.worker.now
+        self._update_census()
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_acks_or_retransmissions()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
         self.worker_table.report_phase(self.worker_index, phase, unfinished)
+
+    def _update_census(self) -> None:
+        """Recount the transactions as seldom as possible, because even an almost empty table is slow to scan."""
+        layer, registry = self.worker.transaction_layer, self.event_loop.call_id_publisher_while_draining
+        previous_size, self.last_layer_size = self.last_layer_size, layer.capacity_slots_used
+        size = self.last_layer_size
+        if registry is None or self.worker_table.is_stopping:
+            if size < _MANY_TRANSACTIONS or self.worker.now >= self.census_at + _SLOW_CENSUS_S:
+                self.census, self.census_at = TransactionCensus(layer), self.worker.now
+            return
+        if size < _MANY_TRANSACTIONS and (registry.census.pending_count or size > previous_size):
+            registry.census = TransactionCensus(layer)
+        self.census = registry.census  # the registry renews it every second
 
     def count_unfinished_requests(self) -> int:
         """Return the number of requests that still await a response in this worker.
