@@ -22,6 +22,7 @@ import orjson
 from loadtests.reliability.layouts.definitions import Settings, format_toml, merge_settings
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from proxy.core.next_hop.locate import NextHopResult
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address, parse_address
@@ -315,6 +316,8 @@ class SimulatedNode:
 
         assert context.tables.worker_table.get_supervisor_command(context.index) is WorkerCommand.SERVE
         worker: Any = UdpWorker(context)
+        # A simulation must not query the machine's nameserver.
+        worker.resolver._resolve_first_existing_host = lambda _, on_result: on_result(NextHopResult((), "no DNS"))
         worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (on_wait, on_sleep)
         with suppress(_Started):
             worker.serve()
