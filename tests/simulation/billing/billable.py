@@ -92,6 +92,7 @@ class BillableLeg:
             return Interval(low, max(first_bye, ended_at))
         signs = self._list_signs_of_life()
         last_sign = max((time for time in signs if time <= min([first_bye, *failed_byes])), default=self.answer)
+        last_sign = min(last_sign, ended_at)  # a carrier may repeat its 2xx after it has stopped billing
         branches = {each.message.branch for each in self._received if each.is_request("BYE")}
         is_hidden = branches - {each.message.branch for each in responses if each.message.status == _NO_SUCH_DIALOG}
         return Interval(last_sign, max(ended_at, first_bye) if causes or is_hidden else max(ended_at, *signs))
