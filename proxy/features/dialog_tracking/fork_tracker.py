@@ -94,6 +94,8 @@ class ForkTracker(ForkObserver):
             dialog.extend_setup_deadline()
             self._identify_gateway_branches(fork, dialog)
             store_pending_invite_state(dialog, fork, self.pid)
+            if fork.cancelled:  # the record may be gone before the branches time out
+                self._expect_late_answers(fork, dialog)
             if dialog.store.rules.replicated and dialog.store.peer_replication_state() != PEERS_IN_SYNC:
                 _send_100_trying_now(fork)
 

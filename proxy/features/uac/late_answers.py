@@ -82,6 +82,8 @@ class LateAnswers:
         return attempt.call.forwarded_by if attempt and attempt.call else b""
 
     def _attempt_of_branch(self, fork: Fork, dialog: Dialog, branch: Branch) -> Attempt:
+        if dialog.has_flag(layout.FLAG_CDR_WRITTEN) and branch.via_branch in self._attempts:
+            return self._attempts[branch.via_branch]  # a tombstone has no payer
         call = dialog.copy()
         call.forwarded_by = self.find_forwarder(branch) or call.forwarded_by
         return Attempt(dialog.key, dialog.did, call, gateway_cdr_fields(fork.forwarding, branch.target))

@@ -27,7 +27,7 @@ def choose_scenarios() -> Iterator[Scenario]:
 REGRESSION_SEEDS = (
     *(382, 523, 564, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
     *(12435, 13585, 14524, 15127, 16862, 50688, 102131, 103318, 103775, 107117, 108020, 130422),
-    *(200819, 200969, 201552, 201741),
+    *(200819, 200969, 201552, 201741, 406007),
 )
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
@@ -41,7 +41,7 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    ["0-9 107 --whole-nodes", "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes"],
+    ["0-9 107 420060 --whole-nodes", "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes"],
     ids=["whole nodes", "failing writes"],
 )
 def test_cdrs_agree_with_the_carriers_in_a_separate_process(arguments: str) -> None:
