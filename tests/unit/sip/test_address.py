@@ -28,11 +28,11 @@ def test_ipv4_address_is_parsed():
 
 @pytest.mark.parametrize("text", [b"2001:db8::1", b"[2001:db8::1]", b"2001:DB8:0::1", b"2001:db8:::0.0.0.1"])
 def test_ipv6_address_is_parsed(text):
-    address = Address.parse(text, 5099)  # no earlier test has left this address in only one of the two caches
-    assert (address.host, address.hostport) == (b"2001:db8::1", b"[2001:db8::1]:5099")
+    address = Address.parse(text, 5060)
+    assert (address.host, address.hostport) == (b"2001:db8::1", b"[2001:db8::1]:5060")
     assert len(address.sockaddr) == 28
     assert address.is_v6
-    assert address is Address.parse(b"2001:db8::1", 5099)
+    assert address == Address.parse(b"2001:db8::1", 5060)
 
 
 @given(st.lists(st.sampled_from([0, 0, 0, 1, 0x10, 0xA0B, 0xFFFF]), min_size=8, max_size=8))

@@ -423,5 +423,5 @@ def test_timekeeper_removes_expired_cache_entries(context, tables, pauses, monke
     assert (tables.query_cache.count, len(pauses) > 5) == (0, True)
     assert run(lambda: [tables.query_cache.lock_stripe(3), tables.query_cache.slabs.allocate_slot(99, 3, 0)]) == 0
     monkeypatch.setattr("proxy.shm.maintenance.SLOTS_CHECKED_FOR_LEAKS_PER_TICK", 10**9)  # scan every slot
-    sweeper.tick(0.0, now + 1000)
+    sweeper.tick(1000.0, now + 1000)
     assert tables.query_cache.reclaimed_leaked_slot_count == 1, "a slot leaked by a crashed writer is recovered too"
