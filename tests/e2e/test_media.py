@@ -384,9 +384,10 @@ def test_frozen_relay_does_not_block_calls(local_setup):
         calls = [establish_call(alice, bob) for _ in range(4)]
         frozen.freeze()
         try:
-            before = len(awake.active_call_ids())
             calls += [establish_call(alice, bob) for _ in range(4)]
-            assert len(awake.active_call_ids()) == before + 4
+            # The earlier calls may be moving to this relay too.
+            anchored = {each.decode().partition("/")[0] for each in awake.active_call_ids()}
+            assert anchored >= {answer.header_values("Call-ID")[0] for _, _, answer in calls[4:]}
             for call in calls:
                 hang_up(alice, alice, bob, call)
             assert wait_until(lambda: not awake.active_call_ids(), 20, 0.1)
