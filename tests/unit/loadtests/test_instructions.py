@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import platform
 import shutil
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import proxy.sip.message
+from loadtests.speed.footprint import measure_footprints
 from loadtests.speed.instructions import (
     BENCHMARK_OPERATIONS,
     PROFILED_BATCH_COUNT,
@@ -46,6 +48,28 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
     }
 
 
+# For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
+FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
+FOOTPRINT_LIMITS = {
+    "call": (38_520, 28_470, 1_417, 19, 17, 19, 47),
+    "ping": (6_920, 4_160, 229, 2, 2, 4, 4),
+    "keepalive": (3_840, 2_790, 110, 0, 0, 3, 4),
+}
+
+
+def needs_reference_platform(test):
+    """Skip a test where the counts cannot be taken, or would differ."""
+    for reason, is_met in {
+        "needs the compiled modules": not proxy.sip.message.__file__.endswith(".py"),
+        "Debian's package valgrind is missing": shutil.which("valgrind"),
+        "counted with Debian 12's Python on x86-64": (platform.machine(), platform.python_version())
+        == ("x86_64", "3.11.2"),
+        "libc copies differently without AVX2": "avx2" in Path("/proc/cpuinfo").read_text(),
+    }.items():
+        test = pytest.mark.skipif(not is_met, reason=reason)(test)
+    return test
+
+
 @pytest.fixture(scope="module")
 def costs(tmp_path_factory):
     """Return the instruction count of one operation of each kind."""
@@ -53,13 +77,7 @@ def costs(tmp_path_factory):
     return {operation: instructions_per_operation(profile, 1) for operation, profile in profiles.items()}
 
 
-@pytest.mark.skipif(proxy.sip.message.__file__.endswith(".py"), reason="needs the compiled modules")
-@pytest.mark.skipif(not shutil.which("valgrind"), reason="Debian's package valgrind is missing")
-@pytest.mark.skipif(
-    (platform.machine(), platform.python_version()) != ("x86_64", "3.11.2"),
-    reason="counted with Debian 12's Python on x86-64",
-)
-@pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies differently without AVX2")
+@needs_reference_platform
 @pytest.mark.parametrize("operation", INSTRUCTION_LIMITS)
 def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
@@ -68,6 +86,20 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
             again = run_profiler([operation], PROFILED_BATCH_COUNT, tmp_path, 1_000 * run)
             cost = min(cost, instructions_per_operation(again[operation]))
     assert cost <= INSTRUCTION_LIMITS[operation]
+
+
+@needs_reference_platform
+def test_no_single_message_exceeds_its_footprint_limits(tmp_path):
+    excessive = dict.fromkeys(FOOTPRINT_LIMITS)
+    for _ in range(3):  # the table's random hash seed may put the keepalive into the tick that starts a new cycle
+        if excessive:
+            excessive = {
+                operation: counts
+                for operation, (counts, *_) in measure_footprints([*excessive], tmp_path).items()
+                if any(map(operator.gt, map(counts.get, FOOTPRINT_COLUMNS), FOOTPRINT_LIMITS[operation]))
+                or not counts["objects"]
+            }
+    assert not excessive
 
 
 # The message path is compiled: of the project's code, only the policy is interpreted.
