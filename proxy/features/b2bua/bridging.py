@@ -15,6 +15,7 @@ from proxy.dialog.view import Party
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
+from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY
 
 _LastCseqsOfBridgedCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
@@ -155,4 +156,5 @@ def _finish_consultation_transfer(record: Dialog, transfer_state: TransferState)
 
 def _last_cseqs(party: Party) -> tuple[int, int]:
     """Return the last CSeq sent to a party and the last CSeq received from it."""
-    return last_sent_cseq(party), party.cseq
+    # A party that has used up its numbers must not leave the other leg without any for pings and BYEs.
+    return last_sent_cseq(party), min(party.cseq, MAX_CSEQ_TO_GATEWAY)
