@@ -92,7 +92,7 @@ def restore_topology_in_request(
     for translation in (tag_flag + FLAG_TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,):
         restored = _with_internal_ids(signer, request, translation)
         match = _hiding_state_from_dialog(worker, restored, did, direction)
-        if match is not None and (not tag_flag or _is_b2bua_contact(uri, match[1])):
+        if match is not None and (not tag_flag or request.method == "BYE" or _is_b2bua_contact(uri, match[1])):
             return _restore_target_and_route(signer, restored, direction, match[0], match[1])
     return _unhide_replaces(worker, request) if tag_flag and not request.to_tag else None
 
@@ -188,6 +188,8 @@ def _hiding_state_from_dialog(
         recipient.update(put_callee_cseq_offset, request.cseq)
         hiding_state = read_hiding_state(recipient)
     contact = recipient.contact
+    if not contact and request.method == "BYE":  # the call must end although its 2xx had no Contact
+        contact = b"sip:" + recipient.address.partition(b";flow=")[0]
     return (contact, hiding_state) if contact and hiding_state is not None else None
 
 
