@@ -52,7 +52,9 @@ def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess
     (directory / "pytest.ini").write_text("[pytest]\naddopts = --disable-plugin-autoload")
     (directory / "tests/__init__.py").touch()
     shutil.copy(ROOT / "tests/outcome_log.py", directory / "tests")
-    return subprocess.run(["bash", "test"], cwd=directory, capture_output=True, text=True, check=False)
+    return subprocess.run(
+        ["env", "-u", "SIPHERD_NO_REPEATS", "bash", "test"], cwd=directory, capture_output=True, text=True, check=False
+    )
 
 
 def test_server_test_is_repeated_and_listed(tmp_path):

@@ -54,7 +54,8 @@ def test_ringing_calls_are_completed_by_old_workers(exchange, change, count):
     exchange.generation(2)
     rows = exchange.server.ctl("ps")["Processes"]
     assert sum(row.get("Generation") == 2 for row in rows) == count
-    assert sum(row.get("Calls", 0) for row in rows if row.get("Generation") == 1) >= CALLS
+    # only draining workers have this column, and they fill it after the hand-over
+    wait_for(lambda: sum(row.get("Calls", 0) for row in exchange.server.ctl("ps")["Processes"]) >= CALLS)
     exchange.finish()
     exchange.ring(3)  # new calls go to the new workers
     exchange.finish()

@@ -95,7 +95,7 @@ def test_incoming_call_shows_lines_destinations_and_invite(node, explain):
 
 def test_nothing_is_sent_or_changed(node, explain, tmp_path):
     def read_state():
-        calls = node.server.ctl("dlg_list"), node.server.ctl("history", "+4989777")
+        calls = node.server.ctl("dlg_list"), node.server.ctl("history", "+4989777")["events"]
         return calls, node.server.ctl("table_list", "counts"), [*node.server.runtime_dir.glob("explain*")]
 
     before, policy = read_state(), policy_with(node, tmp_path / "new.py", 'request.table("counts").increment("x")')
