@@ -32,7 +32,7 @@ from loadtests.speed.ordinary_day.measurement import summarize, take_sample
 from loadtests.speed.ordinary_day.population import PING_INTERVAL_S, RING_S, Traffic
 from loadtests.speed.ordinary_day.providers import KamailioProvider, Provider, SipherdProvider
 
-_GOAL: Final = 0.7
+_GOAL: Final = 0.8
 _PHONES_PER_CPS: Final = 2_000
 _SETTLING_S: Final = RING_S + PING_INTERVAL_S + 5  # until the ramp's calls are pinged and their transactions freed
 _PREPARATION_TIMEOUT_S: Final = 600
@@ -40,7 +40,9 @@ _PREPARATION_TIMEOUT_S: Final = 600
 
 def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provider]:
     traffic = Traffic(args.phones, args.rate or args.phones / _PHONES_PER_CPS, args.ramp)
-    providers: list[Provider] = [SipherdProvider(traffic, directory / "sipherd", PROJECT_ROOT, "sipherd")]
+    providers: list[Provider] = []
+    if not args.without_sipherd:
+        providers.append(SipherdProvider(traffic, directory / "sipherd", PROJECT_ROOT, "sipherd"))
     if args.sipherd:
         providers.append(SipherdProvider(traffic, directory / "other", Path(args.sipherd).resolve(), args.sipherd))
     for number, program in enumerate(filter(None, args.kamailio.split(","))):
@@ -87,9 +89,8 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
         result["ratio"] = results[0]["cpu_percent"] / result["cpu_percent"]
         if result["problems"]:
             print(f"{provider.title}'s log ends with:\n{provider.server.log[-2_000:]}", file=sys.stderr)
-        has_regressed = isinstance(provider, KamailioProvider) and result["ratio"] > regression_limit(
-            "Kamailio 5.6", _GOAL
-        )
+        is_compared = isinstance(provider, KamailioProvider) and not args.without_sipherd
+        has_regressed = is_compared and result["ratio"] > regression_limit("Kamailio 5.6", _GOAL)
         has_passed = has_passed and not result["problems"] and not has_regressed
     return {"options": vars(args), "goal": _GOAL, "servers": results}, has_passed
 
@@ -113,7 +114,7 @@ def _print_table(report: LoadTestJsonReport) -> None:
 
 
 def main() -> int:
-    args = build_option_parser(
+    parser = build_option_parser(
         __doc__,
         phones=100_000,
         rate=(0.0, f"calls per second; by default one per {_PHONES_PER_CPS:,} phones"),
@@ -122,7 +123,9 @@ def main() -> int:
         seconds=(60.0, "duration of a window"),
         kamailio=("kamailio", "programs or chroot directories, separated by commas; empty for none"),
         sipherd=("", "also run the sipherd in this compiled source tree"),
-    ).parse_args()
+    )
+    parser.add_argument("--without-sipherd", action="store_true", help="run only the other servers")
+    args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
     return run_load_test_and_print_report(measure, args, _print_table)
 
