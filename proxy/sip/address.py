@@ -24,7 +24,7 @@ _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 _OCTET_BY_TEXT = {b"%d" % number: number for number in range(256)}
 _IPV6_ZERO_RUN_TEXTS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
-# A full cache is cleared. It holds only recent peers, because an entry for every phone would take tens of megabytes
+# The caches hold only recent peers, because an entry for every phone would take tens of megabytes
 # in each process.
 _MAX_CACHED_ADDRESSES = 4_096
 

@@ -282,7 +282,8 @@ cdef class DatagramSocket(BatchSocket):
         and capped at `max_wait_ns`; the others are assumed to have arrived with it. Raises OSError
         for unrecoverable socket errors.
         """
-        cdef int i, count, should_spread
+        cdef int i, count, size, should_spread
+        cdef char *buffer
         cdef bytes data, source
         cdef FloodGuard guard = self.flood_guard
         cdef object anycast = self.anycast_router
@@ -313,20 +314,17 @@ cdef class DatagramSocket(BatchSocket):
                 self.incoming[i].msg_len
             ):
                 continue
-            if ping_responses is not None:  # anycast nodes mark their Via, so that it is not recognised here
-                ping_response = parse_ping_response(
-                    <const unsigned char *>self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
-                )
+            buffer, size = self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
+            if anycast is not None and anycast.forward_if_owned_by_other_node(
+                self.listener, self.source_of(i), PyBytes_FromStringAndSize(buffer, size)
+            ):
+                continue
+            if ping_responses is not None:
+                ping_response = parse_ping_response(<const unsigned char *>buffer, size)
                 if ping_response >= 0:
                     ping_responses.append(ping_response)
                     continue
-            data = PyBytes_FromStringAndSize(
-                self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
-            )
-            if anycast is not None and anycast.forward_if_owned_by_other_node(
-                self.listener, self.source_of(i), data
-            ):
-                continue
+            data = PyBytes_FromStringAndSize(buffer, size)
             source = self.source_of(i)
             if should_spread or not can_any_worker_handle_request(data):
                 if dispatch.pass_to_owner_worker(self.listener, source, received_ns, data):

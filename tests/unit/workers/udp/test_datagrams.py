@@ -356,3 +356,7 @@ def test_nat_ping_responses_are_collected_separately(worker_socket, peers, dispa
         local, handed_over = received(worker_socket, dispatch, inboxes)
         assert len(local + handed_over) == (3 if expected is None else 2)
     assert dispatch.received_keepalive_responses == [404 << 32 | 0xCAFE]
+    worker_socket.anycast_router = SimpleNamespace(forward_if_owned_by_other_node=lambda *_: True)
+    peers[0].sendto(pong, port_of(worker_socket))
+    received(worker_socket, dispatch, inboxes)
+    assert len(dispatch.received_keepalive_responses) == 1, "it is for another node"
