@@ -804,6 +804,8 @@ class Fork(ResponseContext):
     def _cancel_branch(self, branch: Branch, now: float) -> None:
         """Cancel one branch, now or after its first provisional response (RFC 3261 §9.1)."""
         branch.is_failover_stopped = True
+        if branch.state == RESOLVING_DNS and branch.callback_instead_of_resending is not None:
+            branch.callback_instead_of_resending(branch, now)  # the previous worker has sent it (rule R22)
         if branch.state == RESOLVING_DNS:
             self.close_branch(branch, 487, None, now)
             return

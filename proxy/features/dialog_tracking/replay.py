@@ -252,7 +252,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
         is_recent = worker.wall_ms - branch.sent_at_ms < layer.transaction_timeout_s * 1_000
-        may_send = self.may_send_invite and is_recent
+        may_send = self.may_send_invite and is_recent and not branch.is_failover_stopped
         may_send = may_send and not (is_ringing and self._may_have_stopped_ringing(branch))
         if may_send and not is_ringing:
             branch.state = CALLING

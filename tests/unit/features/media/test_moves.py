@@ -18,6 +18,7 @@ from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
+from proxy.sip.patching import build_cancel
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from tests.support.sizes import IS_FULL_SIZE
 from workers.settings.storage import DialogSettings
@@ -112,6 +113,17 @@ def test_ringing_call_that_is_resumed_before_the_loss_is_noticed(office, fault, 
     office.wait(3), calls[1].respond(200), office.wait(3)
     office.assert_connected(*calls)
     assert bool(office.dialogs()[0].media_summary) == (fault != "none")
+
+
+def test_cancel_reaches_the_callee_while_a_resumed_call_waits_for_the_relay(office):
+    CallSetupFailover(office.world.core, 1)
+    caller, callee = connect(office, status=180, kinds=("rtp", "rtp"))
+    cancel = build_cancel(parse(load_pending_invite_state(*office.dialogs()).invite))
+    office.restart_worker(), CallSetupFailover(office.world.core, 2).resume_orphaned_calls()
+    office.unreachable_relays.update(RELAY_NAMES), office.run(), caller.endpoint.send(cancel)
+    office.unreachable_relays.clear(), office.wait(1)
+    assert callee.is_ended
+    assert finish(office, callee)["answer"] is None
 
 
 def test_ringing_call_is_stored_with_the_callers_own_sdp(office, tmp_path):
