@@ -3,7 +3,7 @@
  *   cc -O2 -o floor loadtests/speed/keepalive_floor.c && ./floor
  *
  * As on the ordinary day, 3,000 datagrams per second go to 90,000 loopback addresses, twice a second and in slices.
- * A second process returns each at once. The result is the CPU time of the first.
+ * A second socket returns each at once. Its time is not counted, and no process has to be woken.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -33,24 +33,27 @@ static int open_socket(struct sockaddr_in *address) {
 
 int main(void) {
     struct sockaddr_in server, phone;
-    int server_fd = open_socket(&server), phones_fd = open_socket(&phone), sent = 0, count;
+    int server_fd = open_socket(&server), phones_fd = open_socket(&phone), sent = 0;
     for (int i = 0; i < SLICE; i++) {
         vectors[i] = (struct iovec){buffers[i], DATAGRAM_BYTES};
         messages[i].msg_hdr = (struct msghdr){
             .msg_name = &addresses[i], .msg_namelen = sizeof *addresses, .msg_iov = &vectors[i], .msg_iovlen = 1};
     }
-    if (!fork()) {
-        while ((count = recvmmsg(phones_fd, messages, SLICE, 0, NULL)) > 0) sendmmsg(phones_fd, messages, count, 0);
-        return 0;
-    }
+    clock_t used = 0;
     for (int slice = 0; slice < TICKS * SLICES_PER_TICK; slice++) {
         if (slice % SLICES_PER_TICK == 0) usleep(TICK_US);
         for (int i = 0; i < SLICE; i++) {
             phone.sin_addr.s_addr = htonl(0x7f010000 + sent++ % PHONES);
             addresses[i] = phone;
         }
-        if (sendmmsg(server_fd, messages, SLICE, 0) != SLICE || recvmmsg(server_fd, messages, SLICE, 0, NULL) != SLICE)
-            err(1, "a datagram was lost");
+        used -= clock();
+        sendmmsg(server_fd, messages, SLICE, 0);
+        used += clock();
+        if (recvmmsg(phones_fd, messages, SLICE, 0, NULL) != SLICE) err(1, "a keepalive was lost");
+        sendmmsg(phones_fd, messages, SLICE, 0);
+        used -= clock();
+        if (recvmmsg(server_fd, messages, SLICE, 0, NULL) != SLICE) err(1, "a response was lost");
+        used += clock();
     }
-    printf("%.1f microseconds per keepalive\n", 1e6 * clock() / CLOCKS_PER_SEC / sent);
+    printf("%.1f microseconds per keepalive\n", 1e6 * used / CLOCKS_PER_SEC / sent);
 }
