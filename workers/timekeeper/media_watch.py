@@ -117,9 +117,8 @@ class MediaWatch:
             self._is_checking_round = now >= self._round_at
             self._round_at = now + _RECHECK_INTERVAL_S if self._is_checking_round else self._round_at
         table, keys = self._tracker.store.table, list[bytes]()
-        limit = max(
-            _RECORDS_PER_SAMPLE, _FEW_CALLS - table.approximate_count
-        )  # it also limits the empty buckets per scan
+        # The limit also applies to the empty buckets of a scan.
+        limit = max(_RECORDS_PER_SAMPLE, _FEW_CALLS - table.approximate_count)
         while len(keys) < _RECORDS_PER_SAMPLE:
             rows, self._cursor = table.scan(self._cursor, limit)
             keys += [key for key, _ in rows]
