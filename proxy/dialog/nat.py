@@ -124,3 +124,8 @@ def host_of(address: bytes) -> bytes:
     if end <= 0:
         return b""
     return p[1 : end - 1] if p[0] == ord("[") and end > 1 else p[:end]
+
+
+def without_flow(address: bytes) -> bytes:
+    """Return a stored address without its connection number, which changes when the peer reconnects."""
+    return address.partition(b";flow=")[0]

@@ -10,6 +10,7 @@ from urllib.parse import quote, unquote
 
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
+from proxy.dialog.nat import without_flow
 from proxy.errors import BadMessage, NextHopUnreachable, SipherdError
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.uri import Uri, parse_uri
@@ -63,7 +64,7 @@ class Call(NamedTuple):
 
 def describe_address(address: Address) -> str:
     """Return host:port, with the transport unless it is UDP."""
-    return address.hostport_with_uri_params.partition(b";flow=")[0].decode()
+    return without_flow(address.hostport_with_uri_params).decode()
 
 
 def build_call(sandbox: Sandbox, number: str, caller: str = "", gateway: str = "", source: str = "") -> Call:

@@ -22,7 +22,7 @@ from proxy.core.next_hop.locate import (
 from proxy.core.next_hop.moved_phones import find_moved_party, read_location_record
 from proxy.dialog.layout import FLAG_SPIRALLED
 from proxy.dialog.local_requests import in_dialog_destination_of
-from proxy.dialog.nat import host_of, is_private_address
+from proxy.dialog.nat import host_of, is_private_address, without_flow
 from proxy.dialog.reachability import read_address_time_ms
 from proxy.dialog.trunk import Trunk, find_trunk
 from proxy.dialog.view import Party
@@ -51,7 +51,7 @@ def route_to_party(worker: WorkerContext, party: Party) -> LegRoute:
     """Return the route to the caller or a callee of a call. Raise BadMessage if its remote target is unknown."""
     contact = party.contact
     if not contact and party.is_gateway():  # a gateway that sent no usable Contact must still get its BYE
-        contact = b"sip:" + party.address.partition(b";flow=")[0]
+        contact = b"sip:" + without_flow(party.address)
     device = find_moved_party(worker, party)
     socket, address = (party.socket, party.nat_address) if device is None else (device.socket, device_address(device))
     route = LegRoute(worker, contact, party.route_set, socket, address)

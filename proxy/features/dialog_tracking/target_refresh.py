@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.moved_phones import find_moved_party
-from proxy.dialog.nat import host_of
+from proxy.dialog.nat import host_of, without_flow
 from proxy.dialog.reachability import put_new_address, put_unreachable_since
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.view import Party
@@ -34,7 +34,7 @@ def _is_from_other_party(request: ForwardingState, sender: Party) -> bool:
     worker, user = request.worker, request.authenticated_caller
     if is_from_known_address(request, sender) or (user and user == find_user_of(worker, sender)):
         return False
-    source, host = _without_flow(request.source.hostport_with_uri_params), request.source.host
+    source, host = without_flow(request.source.hostport_with_uri_params), request.source.host
     own, others = _list_addresses(worker, sender), _list_addresses(worker, sender.other)
     return source in others or (host in map(host_of, others) and host not in map(host_of, own))
 
@@ -42,7 +42,7 @@ def _is_from_other_party(request: ForwardingState, sender: Party) -> bool:
 def is_from_known_address(request: ForwardingState, phone: Party) -> bool:
     """Return True if a request comes from an address that the dialog record or the phone's binding has."""
     source = request.source.hostport_with_uri_params
-    return source == phone.address or _without_flow(source) in _list_addresses(request.worker, phone)
+    return source == phone.address or without_flow(source) in _list_addresses(request.worker, phone)
 
 
 def find_user_of(worker: WorkerContext, party: Party) -> bytes:
@@ -86,8 +86,4 @@ def _list_addresses(worker: WorkerContext, party: Party) -> list[bytes]:
     addresses = [party.address, party.nat_address or contact_hostport(party.contact)]
     if (device := find_moved_party(worker, party)) is not None:
         addresses.append(device_address(device))
-    return [*map(_without_flow, addresses)]
-
-
-def _without_flow(address: bytes) -> bytes:
-    return address.partition(b";flow=")[0]
+    return [*map(without_flow, addresses)]

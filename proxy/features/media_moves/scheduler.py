@@ -119,7 +119,7 @@ class MoveScheduler(TimerOwner):
             self._start_timer()
 
     def on_relay_failure(self) -> None:
-        """Let each waiting commanded move query its relay at the next check request."""
+        """Count a failure, so that each waiting commanded move queries its relay at the next check request."""
         self._failure_count += 1
 
     def _grant_commanded_turn(self, now: float) -> None:

@@ -13,6 +13,7 @@ import cython
 
 from proxy.core.rewritten_routes import has_own_host
 from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.dialog.nat import without_flow
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
@@ -189,7 +190,7 @@ def _hiding_state_from_dialog(
         hiding_state = read_hiding_state(recipient)
     contact = recipient.contact
     if not contact and request.method == "BYE":  # the call must end although its 2xx had no Contact
-        contact = b"sip:" + recipient.address.partition(b";flow=")[0]
+        contact = b"sip:" + without_flow(recipient.address)
     return (contact, hiding_state) if contact and hiding_state is not None else None
 
 
