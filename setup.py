@@ -79,7 +79,8 @@ FULL_OPT_MODULES = {
 # These consist of small accessors and short loops over a record's header, which -O3 inlines and unrolls.
 UNROLL_FLAGS = ["-O3"]
 UNROLLED_MODULES = {"chains", "changes", "dialog", "fields", "record", "slabs", "table"}
-COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
+# With -w alone, GCC would still run the analyses for the -Wall in Python's own flags.
+COMPILE_FLAGS = ["-g0", "-w", "-Wno-all", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 # For all modules and the linker, after the flags above. .ci/profile-guided sets them.
 EXTRA_FLAGS = os.environ.get("SIPHERD_CFLAGS", "").split()

@@ -131,16 +131,12 @@ def _fold_constants(code: str, constants: dict[str, int]) -> str:
 
     def fold(match: re.Match[str]) -> str:
         name, assignment = match["name"], match["assignment"]
-        if name not in literals or match["declaration"]:
+        if name not in literals or code.startswith("static ", code.rfind("\n", 0, match.start()) + 1):
             return match[0]
         if not assignment:
             return literals[name]
         value = re.sub(r"\w+", lambda word: literals.get(word[0], word[0]), assignment)
         return f'{name}{value} if ({name} != {literals[name]}) Py_FatalError("misfolded {name}");'
 
-    return re.sub(
-        r"(?m)(?P<declaration>^static [\w ]+ |&)?\b(?P<name>__pyx_v_\w+_[A-Z0-9_]+)\b"
-        r"(?P<assignment> = [^;\n]*;)?",
-        fold,
-        code,
-    )
+    # A pattern that starts with a literal is searched many times faster.
+    return re.sub(r"(?P<name>__pyx_v_(?<![&\w]__pyx_v_)\d\w+_[A-Z0-9_]+)\b(?P<assignment> = [^;\n]*;)?", fold, code)

@@ -14,18 +14,16 @@ from typing import Any
 
 from setup_support.static_binding import mangle
 
-_MODULE_IMPORT = re.compile(r'(?m)^ *IMPORT_MODULE\("([\w.]+)"\)\n')
+# Each pattern includes the line break before its lines, because a search for `^` is many times slower.
+_MODULE_IMPORT = re.compile(r'\n *+IMPORT_MODULE\("([\w.]+)"\)')
 _TYPE_IMPORT = re.compile(
-    r"(?m)^ *__pyx_mstate->__pyx_ptype_(\d+(?:proxy|workers)_\w+) = __Pyx_ImportType[^;]*;.*\n"
-    r"(?:.*__Pyx_GetVtable.*\n)?"
+    r"\n *+__pyx_mstate->__pyx_ptype_(\d+(?:proxy|workers)_\w+) = __Pyx_ImportType[^;]*;.*(?:\n.*__Pyx_GetVtable.*)?"
 )
 _TYPE_DECLARATION = re.compile(
-    r"(?m)^(?: *PyTypeObject \*__pyx_ptype_| *Py_(?:CLEAR|VISIT)\(\w+->__pyx_ptype_|static struct \w+ \*__pyx_vtabptr_)"
-    r"(\w+)\)?;\n"
+    r"\n *+(?:PyTypeObject \*__pyx_ptype_|Py_(?:CLEAR|VISIT)\(\w+->__pyx_ptype_|static struct \w+ \*__pyx_vtabptr_)"
+    r"(\w+)\)?;(?=\n)"
 )
-_EMPTY_IMPORT = re.compile(
-    r"(?m)^ *(\w+) = PyImport_ImportModule\(.*\n *__Pyx_GOTREF\(\1\);\n *__Pyx_DECREF\(\1\);.*\n"
-)
+_EMPTY_IMPORT = re.compile(r"\n *+(\w++) = PyImport_ImportModule\(.*\n *__Pyx_GOTREF\(\1\);\n *__Pyx_DECREF\(\1\);.*")
 _CODE_MARKER = "/* #### Code section: module_code ### */"
 
 
