@@ -18,6 +18,7 @@ from workers.system import heap_slices, memory
 _MIB: Final = 1 << 20
 # Python itself collects the young objects if they pile up between two ticks, but never the old ones.
 _AUTOMATIC_THRESHOLDS: Final = (2_000, 1 << 30, 1 << 30)
+_YOUNG_INTERVAL_S: Final = 0.015  # of CPU time, so that a worker under light load skips most ticks
 _SLICE_CPU_SHARE: Final = 0.005  # while slices find little garbage
 _REWARDING_GARBAGE_SHARE: Final = 0.05  # of a slice; above it, the next slice follows at once
 _MAX_SLICE_TIME_S: Final = 0.003  # per tick
@@ -36,7 +37,7 @@ class CycleCollector:
 
     def __init__(self, cpu_time: Callable[[], float] = time.thread_time) -> None:
         self._cpu_time = cpu_time
-        self._next_slice_at = 0.0  # in CPU time
+        self._next_young_at = self._next_slice_at = 0.0  # in CPU time
         gc.freeze()
         self.is_incremental = heap_slices.locate_old_generation()
         gc.set_threshold(*_AUTOMATIC_THRESHOLDS)
@@ -44,8 +45,11 @@ class CycleCollector:
 
     def tick(self, _now: float) -> None:
         """Collect the young objects, and some of the old ones. Call this many times a second."""
+        if self._cpu_time() < self._next_young_at:
+            return
         gc.collect(1)
         started_at = self._cpu_time()
+        self._next_young_at = started_at + _YOUNG_INTERVAL_S
         if started_at < self._next_slice_at:
             return
         slice_started_at = started_at

@@ -61,7 +61,7 @@ def test_cycles_are_collected_without_a_full_collection(handler, is_suspended):
 
     def serve():
         # Each tick is due for one slice.
-        collector = CycleCollector(itertools.accumulate(itertools.cycle([1_000, 1])).__next__)
+        collector = CycleCollector(itertools.accumulate(itertools.cycle([1_000, 1, 1])).__next__)
         payloads = weakref.WeakSet()
         transactions = []
         full_collections = gc.get_stats()[2]["collections"]
