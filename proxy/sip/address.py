@@ -205,9 +205,11 @@ def parse_hostport_with_uri_params(uri_target: bytes) -> Address | None:
     transport, _, flow = params.partition(b";flow=")
     if transport not in TRANSPORT_NAMES:
         return None
-    host, _, port = hostport.rpartition(b":")
     try:
-        address = parse_address(host, int(port))
+        address = parse_ipv4_hostport(hostport)
+        if address is None:
+            host, _, port = hostport.rpartition(b":")
+            address = parse_address(host, int(port))
         return address_with_transport(address, TRANSPORT_NAMES.index(transport), int(flow or b"0", 16))
     except (ValueError, OverflowError, struct.error):  # not a number, or out of range
         return None

@@ -1,4 +1,5 @@
 cimport cython
+from cpython.time cimport monotonic
 
 from proxy.shm.flood_guard cimport FloodGuard
 from proxy.shm.inbox cimport InterProcessQueue
@@ -26,7 +27,7 @@ from workers.streams.socket_calls cimport (
 cdef int _FD_MASK_IN_PACKED_EPOLL_EVENT, LISTENER_ID_FOR_IPC_MESSAGES, _ACK_METHOD_FIRST_BYTE
 cdef int CANCEL_METHOD_FIRST_BYTE
 cdef int _PROVISIONAL_STATUS_FIRST_DIGIT, STATE_CLOSED, STATE_CONNECTING, STATE_OPEN
-cdef int _EPOLL_WRITABLE
+cdef int _EPOLL_WRITABLE, _KEEPALIVE_COUNTER_ID
 cdef int _MAX_EVENTS_PER_ITERATION, _ACCEPTS_PER_ITERATION, _STATUS_CODE_OFFSET
 cdef int HANDSHAKE_TIMER_ID, IDLE_CHECK_TIMER_ID, PARTIAL_MESSAGE_TIMER_ID
 cdef double _FIRST_MESSAGE_TIMEOUT_S, IDLE_CHECK_INTERVAL_S

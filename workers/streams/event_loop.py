@@ -14,6 +14,8 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+import cython
+
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.errors import BadMessage
 from proxy.limits import causes
@@ -38,6 +40,9 @@ from workers.streams.open_connections import (
 from workers.streams.socket_calls import accept_connection, connect_error, receive, send_quick_ack, transmit, wait_epoll
 from workers.system.descriptors import EPOLLEXCLUSIVE
 
+if not cython.compiled:
+    from time import monotonic
+
 if TYPE_CHECKING:
     from proxy.shm.flood_guard import FloodGuard
     from proxy.shm.flows import FlowTable
@@ -49,6 +54,7 @@ if TYPE_CHECKING:
     from workers.streams.worker_dispatch import WorkerDispatcher
     from workers.system.stream_listeners import StreamListener
 
+_KEEPALIVE_COUNTER_ID: Final = counter_ids.CONNECTION_PINGS_SENT
 _EPOLL_WRITABLE: Final = select.EPOLLOUT
 _FD_MASK_IN_PACKED_EPOLL_EVENT: Final = 0x7FFFFFFF
 # `HeaderScanner.ack_or_cancel_marker` of an ACK, which gets no response
@@ -113,7 +119,7 @@ class ConnectionEventLoop(OpenConnections):
         loop does not handle itself.
         """
         while self.now < deadline:
-            if self.run_iteration(self.wait_for_events(deadline - self.now), time.monotonic()):
+            if self.run_iteration(self.wait_for_events(deadline - self.now), monotonic()):
                 return False
         return True
 
@@ -171,7 +177,7 @@ class ConnectionEventLoop(OpenConnections):
         if self.pending_handshakes or not self.inbox.request_wakeup():
             timeout_s = 0.0
         else:
-            timeout_s = min(timeout_s, max(self.timers.next_wakeup_time() - time.monotonic(), 0.0))
+            timeout_s = min(timeout_s, max(self.timers.next_wakeup_time() - monotonic(), 0.0))
         events = wait_epoll(self.epoll_fd, timeout_s)
         self.inbox.cancel_wakeup_request()
         return events
@@ -302,7 +308,7 @@ class ConnectionEventLoop(OpenConnections):
             connection.has_received_message = True
             return
         if message is KEEPALIVE_PING:
-            self.counters.add(counter_ids.CONNECTION_PINGS_SENT, 1)
+            self.counters.add(_KEEPALIVE_COUNTER_ID, 1)
             self._queue_outgoing_message(connection, CRLF_KEEPALIVE_PONG)
             return
         if message[0] < 2:

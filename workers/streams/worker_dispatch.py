@@ -79,4 +79,5 @@ class WorkerDispatcher:
 
     def wake_workers(self) -> None:
         """Wake the workers whose inboxes have received messages, if they are asleep."""
-        wake_inbox_owners(self.inboxes_to_wake, self.process_context.inbox_eventfds)
+        if self.inboxes_to_wake:
+            wake_inbox_owners(self.inboxes_to_wake, self.process_context.inbox_eventfds)

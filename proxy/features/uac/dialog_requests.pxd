@@ -2,10 +2,12 @@ cimport cython
 
 from proxy.dialog.deadlines cimport due_keepalive_method, next_dialog_timer_deadline, reason_to_end_call_now
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.last_seen cimport is_witness, store_last_seen
 from proxy.dialog.view cimport DialogView, Party
 from proxy.features.uac.byes cimport ByeSender
 from proxy.features.uac.dialog_client cimport DialogRequest
 
+cdef unsigned int BYE_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING, FLAG_USES_MEDIA_RELAY
 cdef int DIALOG_PINGS, STATUS_NO_SUCH_DIALOG, STATUS_TIMEOUT
 
 @cython.final

@@ -16,7 +16,6 @@ from proxy.core.client_request import STATUS_TIMEOUT, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import find_closed_flow
 from proxy.core.next_hop.moved_phones import find_moved_party
-from proxy.dialog import layout
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import (
@@ -28,6 +27,14 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.last_seen import is_witness, store_last_seen
+from proxy.dialog.layout import (
+    BYE_PENDING_FLAGS,
+    FLAG_END_REQUESTED,
+    FLAG_GATEWAY_BYE_PENDING,
+    FLAG_OPTIONS_PING_CALLEE,
+    FLAG_OPTIONS_PING_CALLER,
+    FLAG_USES_MEDIA_RELAY,
+)
 from proxy.dialog.local_requests import (
     HeadersAndBody,
 )
@@ -96,10 +103,10 @@ class InDialogSender(ByeSender):
                 return
             call = dialog.copy()
             confirm_dialog_without_ack(call)
-        if dialog.flags & layout.FLAG_GATEWAY_BYE_PENDING and not dialog.flags & layout.FLAG_END_REQUESTED:
+        if dialog.has_flag(FLAG_GATEWAY_BYE_PENDING) and not dialog.has_flag(FLAG_END_REQUESTED):
             self.send_pending_byes(dialog)  # for one leg of a forked call
         reason = reason_to_end_call_now(call, self.worker.wall, self.timer_settings)
-        is_unresponsive = reason in TIMEOUT_END_REASONS and not dialog.flags & layout.FLAG_END_REQUESTED
+        is_unresponsive = reason in TIMEOUT_END_REASONS and not dialog.has_flag(FLAG_END_REQUESTED)
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if is_unresponsive and self.worker.features[CallTracker].byes.has_pending_bye(dialog):
@@ -143,10 +150,9 @@ class InDialogSender(ByeSender):
 
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
-        flags = dialog.flags
-        if flags & layout.BYE_PENDING_FLAGS:
+        if dialog.has_flag(BYE_PENDING_FLAGS):
             self.send_pending_byes(dialog)
-        if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
+        if dialog.has_flag(FLAG_USES_MEDIA_RELAY) and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if dialog.bridge_state:
             self.bridged_calls.on_call_ended(dialog, EndReason(dialog.end_reason))
@@ -294,7 +300,7 @@ class InDialogSender(ByeSender):
 
     def _is_pinged_continuously(self, party: Party) -> bool:
         """Return True if each ping to a party is followed by another before it times out."""
-        flag = layout.FLAG_OPTIONS_PING_CALLER if party.is_caller else layout.FLAG_OPTIONS_PING_CALLEE
+        flag = FLAG_OPTIONS_PING_CALLER if party.is_caller else FLAG_OPTIONS_PING_CALLEE
         is_frequent = self.timer_settings.options_ping_interval_s <= self.worker.transaction_layer.transaction_timeout_s
         return is_frequent and party.dialog.has_flag(flag) and not party.dialog.transfer_state
 
