@@ -115,6 +115,7 @@ class SingleMessageBenchmark(NodeBenchmark):
 
     def _run_tick(self) -> list[str]:
         self.advance_clocks(TICK_INTERVAL_S)
+        self.worker_event_loop.last_iteration_at = self.now  # a real worker has had heartbeats, so this is no stall
         return self.exchange_datagrams([], self.callee_socket)[1]
 
 

@@ -1,14 +1,17 @@
 cimport cython
 
 from proxy.registrar.record cimport (
-    binding_count, binding_text_field_equals, is_binding_live, offset_of_binding_string, read_binding_text_field,
+    binding_count_in_buffer, binding_text_field_equals, is_binding_live, offset_of_binding_string,
+    read_binding_text_field,
 )
 from proxy.registrar.ping_batch cimport PingBatch
+from proxy.registrar.ping_counts cimport PingCounts, PingResponses
+from proxy.shm.bucket_copy cimport BucketCopy, RecordCopy
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.shm.table cimport SharedHashTable
 from proxy.sip.bytes_builder cimport BytesBuilder
-from proxy.sip.grammar cimport find_byte, slice_equals
+from proxy.sip.grammar cimport Bytes, find_byte, slice_equals
 from proxy.sip.scanner cimport fnv1a
 
 cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET
@@ -34,6 +37,7 @@ cdef _add_ping_id(BytesBuilder draft, unsigned int ping_id)
 cdef class NatPingScheduler:
     cdef readonly SharedHashTable table
     cdef readonly object location_editor
+    cdef BucketCopy _bucket
     cdef PingBatch _batch
     cdef bytes _last_headers, _socket, _sent_by
     cdef int _listener
@@ -43,8 +47,8 @@ cdef class NatPingScheduler:
     cdef readonly SharedClusterState cluster
     cdef readonly long long next_table_bucket, last_run_at_ms, ping_cycle_number
     cdef public long long ignores_misses_until
-    cdef readonly dict missed_ping_counts, missed_pings_in_previous_cycle, unresponsive_contacts
-    cdef readonly dict unresponsive_in_previous_cycle
+    cdef PingCounts missed_ping_counts, missed_pings_in_previous_cycle
+    cdef readonly dict unresponsive_contacts, unresponsive_in_previous_cycle
 
     @cython.locals(
         buckets="long long", first_bucket="long long", end_bucket="long long", round_ms="long long",
@@ -56,26 +60,27 @@ cdef class NatPingScheduler:
     cdef int _begin_ping_cycle(self, long long cycle_number) except -1
     @cython.locals(offset=Py_ssize_t, _=Py_ssize_t)
     cdef _queue_pings_of_aor(
-        self, bytes aor, bytes payload, long long now, long long interval
+        self, RecordCopy record, long long now, long long interval
     )
-    @cython.locals(aor=bytes, payload=bytes, heads=bytes, head_at=Py_ssize_t)
+    @cython.locals(index=int, heads=bytes, head_at=Py_ssize_t)
     cdef int _queue_pings_up_to_bucket(
         self, long long end_bucket, long long now, long long interval, bytes call_id
     ) except -1
-    cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
+    cdef bint _needs_ping(self, Bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
-    @cython.locals(text=bytes, start=int, end=int, node=int, ping_id="unsigned int", missed=int, counts_misses=bint,
-                   is_unresponsive=bint)
-    cdef _queue_ping(self, bytes aor, bytes payload, Py_ssize_t offset, long long now)
+    @cython.locals(payload=Bytes, text=Bytes, received=bytes, start=int, end=int, node=int, ping_id="unsigned int",
+                   missed=int, counts_misses=bint, is_unresponsive=bint)
+    cdef _queue_ping(self, RecordCopy record, Py_ssize_t offset, long long now)
     @cython.locals(missed=int)
-    cdef int _count_ping(self, object ping_id, bint counts_misses, long long now) except -1
+    cdef int _count_ping(self, unsigned int ping_id, bint counts_misses, long long now) except -1
     cdef _select_socket(self, bytes socket)
-    @cython.locals(modified="long long", expires="long long")
-    cdef bint _on_unresponsive(self, bytes aor, object ping_id, bytes payload, Py_ssize_t offset,
+    @cython.locals(aor=bytes, payload=Bytes, modified="long long", expires="long long")
+    cdef bint _on_unresponsive(self, RecordCopy record, object ping_id, Py_ssize_t offset,
         int missed_pings,
                           long long now) except *
     @cython.locals(draft=BytesBuilder)
-    cdef _add_options(self, bytes payload, int contact_start, int contact_end, unsigned int ping_id)
-    @cython.locals(ping_id="long long", short_id=object, foreign_ids=list)
-    cpdef list record_ping_responses(self, list ping_ids, long long wall_ms)
+    cdef _add_options(self, Bytes payload, int contact_start, int contact_end, unsigned int ping_id)
+    @cython.locals(ping_id="unsigned int", index=Py_ssize_t, foreign_ids=list)
+    cpdef list record_ping_responses(self, PingResponses responses, long long wall_ms)
+    cdef bint _record_response(self, unsigned int ping_id, long long wall_ms) except -1
     cpdef bint on_response(self, bytes branch, long long wall_ms) except *

@@ -32,21 +32,23 @@ from proxy.registrar.layout import (
     SOCKET_STRING_INDEX,
 )
 from proxy.registrar.ping_batch import PingBatch
+from proxy.registrar.ping_counts import PingCounts, PingResponses
 from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX
 from proxy.registrar.record import (
-    binding_count,
     binding_text_field_equals,
     is_binding_live,
     offset_of_binding_string,
     read_binding_text_field,
 )
 from proxy.registrar.second_flow import find_second_flow
+from proxy.shm.bucket_copy import BucketCopy, RecordCopy
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
+    from proxy.registrar.record import binding_count_in_buffer
     from proxy.shm.little_endian import get_u16, get_u32
     from proxy.sip.grammar import find_byte, slice_equals
     from proxy.sip.scanner import fnv1a
@@ -128,15 +130,14 @@ class NatPingScheduler:
         self.cluster = cluster
         # `;node=` and this node's ID, if other nodes share our addresses
         self.via_node_parameter = b""
-        self._batch, self._last_headers = PingBatch(), b""
+        self._bucket, self._batch, self._last_headers = BucketCopy(table), PingBatch(), b""
         self._socket, self._listener, self._sent_by = b"", -1, b""  # those of the previous ping
         self.next_table_bucket = 0  # the next table bucket to ping
         self.last_run_at_ms = 0
         self.ping_cycle_number = 0
         self.ignores_misses_until = 0  # Unix time; set when this server may have dropped the responses
         # Consecutive unanswered pings by ping ID, for this round and the previous one.
-        self.missed_ping_counts: dict[int, int] = {}
-        self.missed_pings_in_previous_cycle: dict[int, int] = {}
+        self.missed_ping_counts, self.missed_pings_in_previous_cycle = PingCounts(), PingCounts()
         # Unresponsive contacts by ping ID, to be restored if a response arrives.
         self.unresponsive_contacts: dict[int, tuple[bytes, bytes, bytes]] = {}
         self.unresponsive_in_previous_cycle: dict[int, tuple[bytes, bytes, bytes]] = {}
@@ -173,7 +174,7 @@ class NatPingScheduler:
 
     def _begin_ping_cycle(self, cycle_number: int) -> None:
         self.ping_cycle_number = cycle_number
-        self.missed_pings_in_previous_cycle, self.missed_ping_counts = self.missed_ping_counts, {}
+        self.missed_pings_in_previous_cycle, self.missed_ping_counts = self.missed_ping_counts, PingCounts()
         self.unresponsive_in_previous_cycle = self.unresponsive_contacts
         self.unresponsive_contacts = {}
 
@@ -184,15 +185,15 @@ class NatPingScheduler:
             heads = self.table.prefetch_buckets(self.next_table_bucket, end_bucket, _TYPICAL_RECORD_BYTES)
             for head_at in range(0, len(heads), 4):
                 if get_u32(heads, head_at):
-                    for aor, payload in self.table.scan_bucket(self.next_table_bucket):
-                        self._queue_pings_of_aor(aor, payload, now, interval)
+                    for index in range(self._bucket.read(self.next_table_bucket)):
+                        self._queue_pings_of_aor(self._bucket.record_at(index), now, interval)
                 self.next_table_bucket += 1
 
-    def _queue_pings_of_aor(self, aor: bytes, payload: bytes, now: int, interval: int) -> None:
+    def _queue_pings_of_aor(self, record: RecordCopy, now: int, interval: int) -> None:
         offset = HEADER_BYTES
-        for _ in range(binding_count(payload)):
-            if self._needs_ping(payload, offset, now, interval):
-                self._queue_ping(aor, payload, offset, now)
+        for _ in range(binding_count_in_buffer(record.payload, record.payload_size)):
+            if self._needs_ping(record.payload, offset, now, interval):
+                self._queue_ping(record, offset, now)
             offset += BINDING_HEADER_BYTES
 
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
@@ -222,12 +223,13 @@ class NatPingScheduler:
             )
         )
 
-    def _queue_ping(self, aor: bytes, payload: bytes, offset: int, now: int) -> None:
+    def _queue_ping(self, record: RecordCopy, offset: int, now: int) -> None:
         """Add an OPTIONS ping for the binding at `offset` to the batch.
 
         The ping is sent from the socket on which the contact registered, because the phone's NAT
         would drop a ping from any other socket.
         """
+        payload = record.payload
         if not binding_text_field_equals(payload, offset, SOCKET_STRING_INDEX, self._socket):
             self._select_socket(read_binding_text_field(payload, offset, SOCKET_STRING_INDEX))
         if self._listener >= 0:
@@ -237,27 +239,25 @@ class NatPingScheduler:
             node = get_u16(payload, offset + ORIGIN_NODE_OFFSET)
             counts_misses = self.cluster is None or not self.cluster.has_adopted(node)
         else:
-            text = self._select_other_socket(payload, offset, now)
-            start, end, counts_misses = 0, len(text), False
+            received = self._select_other_socket(record.payload_bytes(), offset, now)
+            text, start, end, counts_misses = received, 0, len(received), False
         if self._listener < 0 or not self._batch.begin_entry(self._listener, text, start, end):
             return  # connections have their own keepalive
-        ping_id = 31 * fnv1a(aor, 0, len(aor)) + fnv1a(text, start, end)
+        ping_id = 31 * fnv1a(record.key, 0, record.key_size) + fnv1a(text, start, end)
         start = offset_of_binding_string(payload, offset, CONTACT_STRING_INDEX)
         end = offset_of_binding_string(payload, offset, CONTACT_STRING_INDEX + 1)
         ping_id = 31 * ping_id + fnv1a(payload, start, end) & _PING_ID_MASK
         missed = self._count_ping(ping_id, counts_misses, now)
         is_unresponsive = missed >= _MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET) != 0
-        if not (
-            counts_misses and is_unresponsive and self._on_unresponsive(aor, ping_id, payload, offset, missed, now)
-        ):
+        if not (counts_misses and is_unresponsive and self._on_unresponsive(record, ping_id, offset, missed, now)):
             self._add_options(payload, start, end, ping_id)
 
     def _count_ping(self, ping_id: int, counts_misses: bool, now: int) -> int:
         """Count a ping as missed until its response arrives, and return how many were missed before it."""
-        missed = self.missed_pings_in_previous_cycle.pop(ping_id, 0)
+        missed = self.missed_pings_in_previous_cycle.pop(ping_id)
         if now < self.ignores_misses_until:
             missed = min(missed, _MAX_MISSED_PINGS - 1)
-        self.missed_ping_counts[ping_id] = missed + 1 if counts_misses else 1
+        self.missed_ping_counts.put(ping_id, missed + 1 if counts_misses else 1)
         return missed
 
     def _select_socket(self, socket: bytes) -> None:
@@ -290,15 +290,14 @@ class NatPingScheduler:
                 return name
         return b""
 
-    def _on_unresponsive(
-        self, aor: bytes, ping_id: int, payload: bytes, offset: int, missed_pings: int, now: int
-    ) -> bool:
+    def _on_unresponsive(self, record: RecordCopy, ping_id: int, offset: int, missed_pings: int, now: int) -> bool:
         """Handle a contact that has missed NAT keepalive pings; return True if it was removed.
 
         The contact is removed if it has missed `_MAX_MISSED_PINGS` pings and is also late in
         refreshing its registration. Otherwise it is only marked as unresponsive. A contact with a
         push token is never removed here, because its app may be suspended.
         """
+        aor, payload = record.key_bytes(), record.payload
         modified = get_u32(payload, offset + MODIFIED_TIME_OFFSET)
         expires = get_u32(payload, offset + EXPIRES_OFFSET)
         received = read_binding_text_field(payload, offset, RECEIVED_ADDRESS_STRING_INDEX)
@@ -344,29 +343,32 @@ class NatPingScheduler:
             ping_id = int(branch[-8:], 16)
         except ValueError:
             return False
-        self.record_ping_responses([ping_id], wall_ms)
+        self._record_response(ping_id & _PING_ID_MASK, wall_ms)
         return True
 
-    def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
-        """Record that NAT keepalive pings got a response, so their contacts are alive.
+    def record_ping_responses(self, responses: PingResponses, wall_ms: int) -> list[int]:
+        """Record that NAT keepalive pings got a response with any status code, so their contacts are alive.
 
-        Each item of `ping_ids` holds a ping ID in its low 32 bits. The higher bits, where
-        `parse_ping_response` puts the status code, are ignored.
-
-        Return the IDs for which this worker has no outstanding ping, such as pings that another
-        worker sent.
+        Return the IDs for which this worker has no outstanding ping, such as pings that another worker sent.
         """
         foreign_ids: list[int] = []
-        for ping_id in ping_ids:
-            short_id = ping_id & _PING_ID_MASK
-            if self.missed_ping_counts.pop(short_id, 0) + self.missed_pings_in_previous_cycle.pop(short_id, 0) == 0:
-                foreign_ids.append(short_id)
-                continue
-            unresponsive = self.unresponsive_contacts.pop(short_id, None) or self.unresponsive_in_previous_cycle.pop(
-                short_id, None
-            )
-            if unresponsive is not None:
-                aor, contact, received = unresponsive
-                with suppress(ShmError):  # retried on the next response
-                    self.location_editor.set_contact_unresponsive(aor, contact, False, wall_ms, received)
+        for index in range(responses.count):
+            ping_id = responses.response_at(index) & _PING_ID_MASK
+            if not self._record_response(ping_id, wall_ms):
+                foreign_ids.append(ping_id)
         return foreign_ids
+
+    def _record_response(self, ping_id: int, wall_ms: int) -> bool:
+        """Return False if the ping is not outstanding."""
+        if self.missed_ping_counts.pop(ping_id) + self.missed_pings_in_previous_cycle.pop(ping_id) == 0:
+            return False
+        if not self.unresponsive_contacts and not self.unresponsive_in_previous_cycle:
+            return True
+        unresponsive = self.unresponsive_contacts.pop(ping_id, None) or self.unresponsive_in_previous_cycle.pop(
+            ping_id, None
+        )
+        if unresponsive is not None:
+            aor, contact, received = unresponsive
+            with suppress(ShmError):  # retried on the next response
+                self.location_editor.set_contact_unresponsive(aor, contact, False, wall_ms, received)
+        return True

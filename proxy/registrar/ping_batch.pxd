@@ -13,7 +13,7 @@ cdef class PingBatch:
     cdef readonly Py_ssize_t count, unsent_offset, end_offset
     cdef clear(self)
     @cython.locals(builder=BytesBuilder, offset=Py_ssize_t)
-    cdef bint begin_entry(self, int listener, bytes text, int start, int end) except -1
+    cdef bint begin_entry(self, int listener, const unsigned char *text, int start, int end) except -1
     cdef end_entry(self)
     cpdef int listener_at(self, Py_ssize_t offset) noexcept
 

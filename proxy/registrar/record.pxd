@@ -15,11 +15,11 @@ cdef unsigned int MIN_TOMBSTONE_AGE_S
 cdef unsigned long long MAX_BINDING_VERSION
 cdef BytesBuilder _record_buffer
 
-@cython.locals(
-    p="const unsigned char *", size=Py_ssize_t, count=Py_ssize_t, strings_offset=Py_ssize_t,
-    offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int,
-)
 cpdef Py_ssize_t binding_count(bytes payload) except -2
+@cython.locals(
+    count=Py_ssize_t, strings_offset=Py_ssize_t, offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int
+)
+cdef Py_ssize_t binding_count_in_buffer(const unsigned char *p, Py_ssize_t size) noexcept
 @cython.locals(p="const unsigned char *")
 cpdef Py_ssize_t offset_after_binding_strings(bytes payload, Py_ssize_t offset) except -1
 @cython.locals(start=Py_ssize_t, i=int)
@@ -32,11 +32,11 @@ cdef int _append_binding_text_field(
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
 cpdef bytes read_binding_text_field(
-    bytes location_record, Py_ssize_t binding_offset, int field_index
+    const unsigned char *location_record, Py_ssize_t binding_offset, int field_index
 )
 @cython.locals(p="const unsigned char *", length=Py_ssize_t, start=Py_ssize_t)
 cpdef bint binding_text_field_equals(
-    bytes payload, Py_ssize_t offset, int string_index, bytes value
+    const unsigned char *payload, Py_ssize_t offset, int string_index, bytes value
 ) except -1
 @cython.locals(expires="unsigned int")
 cpdef bint is_binding_live(

@@ -44,8 +44,11 @@ _record_buffer = BytesBuilder()
 
 def binding_count(payload: bytes) -> int:
     """Return the number of bindings in a location record, or -1 if it is malformed."""
-    p = payload
-    size = len(payload)
+    return binding_count_in_buffer(payload, len(payload))
+
+
+def binding_count_in_buffer(p: bytes, size: int) -> int:
+    """Return `binding_count` for the record in `p[:size]`."""
     if size < HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, 4) != size:
         return -1
     count = p[1]

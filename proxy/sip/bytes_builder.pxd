@@ -21,8 +21,8 @@ cdef class BytesBuilder:
     cpdef int reset(self) except -1
     @cython.locals(length=Py_ssize_t, p="const unsigned char *")
     cpdef int add(self, bytes text) except -1
-    @cython.locals(length=Py_ssize_t, p="const unsigned char *")
-    cpdef int add_slice(self, bytes data, Py_ssize_t start, Py_ssize_t end) except -1
+    @cython.locals(length=Py_ssize_t)
+    cpdef int add_slice(self, const unsigned char *data, Py_ssize_t start, Py_ssize_t end) except -1
     @cython.locals(offset=Py_ssize_t, rest="unsigned long long")
     cpdef int add_number(self, unsigned long long number) except -1
     cdef int _grow(self, Py_ssize_t length) except -1

@@ -46,10 +46,9 @@ class BytesBuilder:
         """Append `data[start:end]`; do nothing if the range is empty or reversed."""
         length = end - start
         if length > 0:
-            p = data
             if length > self.capacity - self.length:
                 self._grow(length)
-            put_bytes(self.buffer, self.length, p, start, length)
+            put_bytes(self.buffer, self.length, data, start, length)
             self.length += length
         return 0
 

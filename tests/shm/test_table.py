@@ -14,6 +14,7 @@ from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.batch_scan import iter_batches
+from proxy.shm.bucket_copy import BucketCopy
 from proxy.shm.change_reader import TableChangeLogReader, make_change_log_entry
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.compaction import compact_table
@@ -565,3 +566,13 @@ def test_page_returns_the_last_text_written():
     assert page.read() == b"three"
     page.arena.put_u32(2 * layout.HEADER_BYTES, 1 << 30)
     assert page.read() == b"", "a corrupt length yields no text"
+
+
+def test_bucket_copy_equals_a_scan_while_its_buffers_are_reused(table):
+    keys, copy = (b"045212@example.com", b"057607@example.com"), BucketCopy(table)
+    bucket = table.hash_key(keys[0]) & table.bucket_mask
+    for payload in (b"\0a", b"\0long" * 300, b"b", None):
+        for key in keys:
+            put(table, key, payload)
+            records = map(copy.record_at, range(copy.read(bucket)))
+            assert [(each.key_bytes(), each.payload_bytes()) for each in records] == table.scan_bucket(bucket)

@@ -16,6 +16,7 @@ from libc.string cimport memcmp, memset
 
 from proxy.registrar.nat_pings cimport parse_ping_response
 from proxy.registrar.ping_batch cimport SOCKADDR_OFFSET, SOCKADDR_SIZE_OFFSET, PingBatch
+from proxy.registrar.ping_counts cimport PingResponses
 from proxy.shm.flood_guard cimport FloodGuard
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.sip.address cimport Address
@@ -287,7 +288,7 @@ cdef class DatagramSocket(BatchSocket):
         cdef bytes data, source
         cdef FloodGuard guard = self.flood_guard
         cdef object anycast = self.anycast_router
-        cdef list ping_responses = dispatch.received_keepalive_responses
+        cdef PingResponses ping_responses = dispatch.received_keepalive_responses
         cdef int64_t received_ns, ping_response
         cdef object received_ns_object  # received_ns as one Python object shared by the batch
         self.last_batch_queue_delay_ns = 0

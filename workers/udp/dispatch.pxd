@@ -1,6 +1,7 @@
 cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
+from proxy.registrar.ping_counts cimport PingResponses
 from proxy.shm.inbox cimport InterProcessQueue
 from proxy.shm.draining_calls cimport CallIdsOfDrainingWorker
 from proxy.shm.shards cimport CallIdToWorkerMap
@@ -28,7 +29,7 @@ cdef class CallToWorkerDispatcher:
     cdef readonly Counters counters
     cdef readonly dict workers_to_wake
     cdef readonly list draining_workers
-    cdef public list received_keepalive_responses
+    cdef public PingResponses received_keepalive_responses
     cpdef bint pass_stateful_request_to_owner_worker(
         self, int listener, bytes sockaddr, bytes data
     ) except *

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from proxy import constants
 from proxy.limits import counters as counter_ids
+from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import Counters
@@ -67,7 +68,7 @@ class CallToWorkerDispatcher:
         self.workers_to_wake: dict[int, InterProcessQueue] = {}
         self.draining_workers: list[DrainingWorker] | None = None
         # NAT keepalive responses; None if they are not collected
-        self.received_keepalive_responses: list[int] | None = None
+        self.received_keepalive_responses: PingResponses | None = None
 
     def owns_call_id(self, call_id: bytes) -> bool:
         """Return True if a new call with this Call-ID would be assigned to this worker.

@@ -225,7 +225,8 @@ class WorkerEventLoop:
         backlog and all `count` datagrams received in this iteration were keepalive responses. The
         decision is stored in `may_wait_for_more_keepalive_responses`.
         """
-        response_count = len(self.call_dispatcher.received_keepalive_responses or ())
+        responses = self.call_dispatcher.received_keepalive_responses
+        response_count = 0 if responses is None else responses.count
         self.may_wait_for_more_keepalive_responses = (
             not has_backlog and response_count == self.pending_keepalive_response_count + count
         )

@@ -20,6 +20,7 @@ from proxy.limits.measures import BASE_COLUMN_OF_REQUESTS_SENT, COUNTED_SIP_METH
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.nat_pings import NatPingScheduler
 from proxy.registrar.ping_batch import PingBatch
+from proxy.registrar.ping_counts import PingResponses
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
@@ -28,12 +29,12 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
     from workers.udp.event_loop import WorkerEventLoop
 
-TICK_INTERVAL_S: Final = 0.5  # the responses of one tick arrive together, and share their wake-ups
+TICK_INTERVAL_S: Final = 1.0  # the responses of one tick arrive together, and share their wake-ups
 # Fewer than a loop iteration reads, so that the responses cannot pile up. A message waits for one slice at most.
 _PINGS_PER_SLICE: Final = 32
 _OPTIONS_SENT: Final = BASE_COLUMN_OF_REQUESTS_SENT + COUNTED_SIP_METHODS.index("OPTIONS")
 _MAX_SLICE_MS: Final = 1_000  # of the schedule; the scheduler takes a longer step for a pause
-_MAX_LAG_MS: Final = 2_000  # pings that are later wait for the next round
+_MAX_LAG_MS: Final = 2_500  # pings that are later wait for the next round
 PING_RESPONSES_PER_IPC_MESSAGE: Final = 4_096  # ping numbers per internal message
 # each try succeeds with probability 1 / number of workers
 _MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
@@ -42,7 +43,7 @@ _MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
 class NatPinger:
     """Sends one worker's NAT keepalive pings to registered contacts and processes the responses.
 
-    It runs twice a second. The socket layer collects the responses without parsing them,
+    It runs once a second. The socket layer collects the responses without parsing them,
     because handling each as a SIP message would cost several times as much.
     """
 
@@ -69,23 +70,28 @@ class NatPinger:
         if now < self.next_tick_at:
             return
         interval = self.process_context.config.nat.ping
-        self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.process_context.tables.worker_table.serving_slots()
-        # while tracing, responses must take the normal path to be seen
-        is_enabled = interval and self.traffic_stats.sip_trace_tap is None
-        responses, self.datagram_dispatcher.received_keepalive_responses = (
-            self.datagram_dispatcher.received_keepalive_responses,
-            [] if is_enabled else None,
-        )
-        if responses:
-            self._on_keepalive_responses(responses, workers)
+        # The workers take turns, so that their pings do not occupy all cores at once.
+        position = workers.index(self.process_context.index) if self.process_context.index in workers else -1
+        phase_s = TICK_INTERVAL_S * position / len(workers) if position > 0 else 0.0
+        self.next_tick_at = now + TICK_INTERVAL_S - (now - phase_s) % TICK_INTERVAL_S
+        responses = self.datagram_dispatcher.received_keepalive_responses
+        if responses is not None and responses.count:
+            try:
+                self._on_keepalive_responses(responses, workers)
+            finally:
+                responses.clear()
+        if not interval or self.traffic_stats.sip_trace_tap is not None:  # a trace sees only the normal path
+            self.datagram_dispatcher.received_keepalive_responses = None
+        elif responses is None:
+            self.datagram_dispatcher.received_keepalive_responses = PingResponses()
         aor_count = self.worker.registrar.location_table.approximate_count
         if not interval or not aor_count:
             return
-        if self.process_context.index not in workers:
+        if position < 0:
             return  # this worker is draining
         self._apply_config()
-        position, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
+        call_id = self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
         if (dropped := self._count_dropped_datagrams()) > self._dropped_datagram_count:
@@ -125,14 +131,14 @@ class NatPinger:
         counters = self.worker.counters
         return counters.get(DATAGRAMS_DROPPED_BY_KERNEL) + counters.get(DATAGRAMS_DROPPED_AFTER_WORKER_STALL)
 
-    def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
+    def _on_keepalive_responses(self, responses: PingResponses, workers: list[int]) -> None:
         """Record a batch of responses to NAT keepalive pings.
 
         Responses that match none of this worker's pings are passed to the other workers, whose
         indexes are in `workers`.
         """
         self.traffic_stats.count_keepalive_responses(responses)
-        self.worker.counters.add(RESPONSES_RECEIVED, len(responses))
+        self.worker.counters.add(RESPONSES_RECEIVED, responses.count)
         remaining = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
         for start in range(0, len(remaining), PING_RESPONSES_PER_IPC_MESSAGE):
             payload = array("I", remaining[start : start + PING_RESPONSES_PER_IPC_MESSAGE]).tobytes()
@@ -142,7 +148,7 @@ class NatPinger:
 
     def _on_responses_from_other_worker(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
-        self.ping_scheduler.record_ping_responses(array("I", data).tolist(), self.worker.wall_ms)
+        self.ping_scheduler.record_ping_responses(PingResponses(array("I", data)), self.worker.wall_ms)
 
     def _apply_config(self) -> None:
         """Apply the current configuration to the NAT pings."""

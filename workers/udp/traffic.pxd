@@ -1,4 +1,5 @@
 cimport cython
+from proxy.registrar.ping_counts cimport PingResponses
 from proxy.shm.process_table cimport Counters
 from workers.udp.trace_tap cimport TraceTap
 
@@ -37,8 +38,8 @@ cdef class TrafficStats:
     cdef int received_count_by_latency_category[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)
-    @cython.locals(response="long long")
-    cpdef count_keepalive_responses(self, list responses)
+    @cython.locals(index=Py_ssize_t)
+    cpdef count_keepalive_responses(self, PingResponses responses)
     @cython.locals(data=bytes, code=int)
     cpdef count_sent(self, list outbox)
     @cython.locals(total=int, kind=int, count=int)

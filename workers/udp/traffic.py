@@ -10,6 +10,7 @@ import cython
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import measures
+from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
@@ -114,12 +115,10 @@ class TrafficStats:
         if self.sip_trace_tap is not None:
             self.sip_trace_tap.trace_received(batch)
 
-    def count_keepalive_responses(self, responses: list[int]) -> None:
-        """Count the responses to NAT keepalive pings by status code. Each item of `responses` is
-        `status << 32 | ping ID`.
-        """
-        for response in responses:
-            self.counters.add(_RECEIVED_RESPONSE_COUNTERS_BASE + (response >> 32), 1)
+    def count_keepalive_responses(self, responses: PingResponses) -> None:
+        """Count the responses to NAT keepalive pings by status code."""
+        for index in range(responses.count):
+            self.counters.add(_RECEIVED_RESPONSE_COUNTERS_BASE + (responses.response_at(index) >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""

@@ -12,6 +12,7 @@ from proxy.registrar.layout import FLAG_BEHIND_NAT
 from proxy.registrar.lookup import lookup
 from proxy.registrar.nat_pings import NatPingScheduler, parse_ping_response
 from proxy.registrar.ping_batch import NatPing
+from proxy.registrar.ping_counts import PingResponses
 from proxy.registrar.push import PushRules
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport, parse_address
@@ -245,7 +246,9 @@ def test_responses_with_other_branches_are_not_ping_responses(registrar):
         assert not pings.on_response(branch, 0)
     # from a ping round that is no longer tracked
     assert pings.on_response(b"z9hG4bKnat01234567", 0)
-    assert pings.record_ping_responses([200 << 32 | 7], 0) == [7], "the ping may belong to another worker"
+    assert pings.record_ping_responses(PingResponses([200 << 32 | 7]), 0) == [7], (
+        "the ping may belong to another worker"
+    )
 
 
 def ping_response(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:

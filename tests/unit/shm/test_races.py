@@ -21,6 +21,7 @@ from proxy.errors import LockTimeout, TableFull
 from proxy.limits.algorithms import ALGORITHM_SLIDING_WINDOW_1S, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
+from proxy.shm.bucket_copy import BucketCopy
 from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, TableChangeLogReader, make_change_log_entry
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
@@ -50,8 +51,8 @@ from tests.support.shm.table_records import fill
 
 pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --pure")
 
-STORES = ("put", "add", "swap", "claim", "unlock")
-LOADS = ("equals", "copy", "unchanged")
+STORES = ("put", "add", "compare_swap", "claim", "unlock")
+LOADS = ("equals", "copy", "is_unchanged")
 TIMING = RateLimitIntervals(is_limit_per_interval_not_second=True)
 NOW = 1_000
 TRUNK, COLLIDING = b"trunk", b"p373"  # these hash to the same slot
@@ -154,7 +155,13 @@ def scan(location: LocationTable) -> bytes | None:
     return dict(location.scan_bucket(location.hash_key(b"alice") & location.bucket_mask)).get(b"alice")
 
 
-@pytest.mark.parametrize("observe", [read, scan])
+def copy_bucket(location: LocationTable) -> bytes | None:
+    copy = BucketCopy(location)
+    records = map(copy.record_at, range(copy.read(location.hash_key(b"alice") & location.bucket_mask)))
+    return {record.key_bytes(): record.payload_bytes() for record in records}.get(b"alice")
+
+
+@pytest.mark.parametrize("observe", [read, scan, copy_bucket])
 @pytest.mark.parametrize("after", [NEW, None])
 def test_reader_never_returns_another_record_from_a_reused_slot(location, other, observe, after):
     """The slot is freed and reused by another writer before the reader has copied it."""
@@ -670,7 +677,7 @@ def test_profile_sweep_spares_a_member_that_is_joining(case):
     assert store > 4
 
 
-@pytest.mark.parametrize("observe", [read, scan])
+@pytest.mark.parametrize("observe", [read, scan, copy_bucket])
 def test_reader_finds_a_record_that_is_moved_and_whose_old_slot_is_zeroed(location, observe):
     arena, moves = location.arena, []
     put(location, b"alice", OLD)

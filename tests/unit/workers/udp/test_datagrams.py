@@ -16,6 +16,7 @@ import pytest
 
 from proxy.limits import counters as counter_ids
 from proxy.limits.source_keys import parse_source_key
+from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
@@ -349,14 +350,14 @@ def test_nat_ping_responses_are_collected_separately(worker_socket, peers, dispa
     head = b"SIP/2.0 404 Not Found\r\nVia: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK"
     tail = b";rport=5060\r\nCall-ID: a@b\r\nCSeq: 1 OPTIONS\r\n\r\n"
     pong, other = head + b"nat0000cafe" + tail, head + b"nat0000cafe1" + tail
-    for expected in (None, []):
+    for expected in (None, PingResponses()):
         dispatch.received_keepalive_responses = expected
         for data in (pong, other, pong[:79]):
             peers[0].sendto(data, port_of(worker_socket))
         local, handed_over = received(worker_socket, dispatch, inboxes)
         assert len(local + handed_over) == (3 if expected is None else 2)
-    assert dispatch.received_keepalive_responses == [404 << 32 | 0xCAFE]
+    assert (expected.count, expected.response_at(0)) == (1, 404 << 32 | 0xCAFE)
     worker_socket.anycast_router = SimpleNamespace(forward_if_owned_by_other_node=lambda *_: True)
     peers[0].sendto(pong, port_of(worker_socket))
     received(worker_socket, dispatch, inboxes)
-    assert len(dispatch.received_keepalive_responses) == 1, "it is for another node"
+    assert expected.count == 1, "it is for another node"

@@ -17,6 +17,7 @@ import pytest
 from proxy.constants import TLS
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
+from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
@@ -366,7 +367,8 @@ class PongSocket(DelayedSocket):
     keepalive_responses = 0
 
     def receive(self, dispatch: Any, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH) -> int:
-        dispatch.received_keepalive_responses += [200 << 32] * self.keepalive_responses
+        for _ in range(self.keepalive_responses):
+            dispatch.received_keepalive_responses.append(200 << 32)
         return self.keepalive_responses + self.count
 
 
@@ -375,7 +377,7 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     sock, now, naps, results = PongSocket(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
-    loop.call_dispatcher.received_keepalive_responses, loop.sockets_being_read = [], [sock]
+    loop.call_dispatcher.received_keepalive_responses, loop.sockets_being_read = PingResponses(), [sock]
     for sock.keepalive_responses, sock.count in ((0, 0), (2, 0), (0, 0), (3, 0), (2, 1), (BATCH, 0)):
         more = loop.run_iteration()
         wait_with(loop, lambda timeout, limit: [(5, select.EPOLLIN)])

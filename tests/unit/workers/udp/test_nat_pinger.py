@@ -13,6 +13,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.limits.counters import DATAGRAMS_DROPPED_AFTER_WORKER_STALL, DATAGRAMS_DROPPED_BY_KERNEL, SENT_DATAGRAMS
 from proxy.limits.measures import BASE_COLUMN_OF_RESPONSES_RECEIVED, LOWEST_SIP_STATUS_CODE
 from proxy.registrar.nat_pings import parse_ping_response
+from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.worker_table import WorkerCommand
 from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
@@ -151,7 +152,7 @@ def test_anycast_nodes_mark_their_pings(harness, anycast, marker):
 
 def test_response_to_other_workers_ping_is_forwarded(harness):
     assert harness.pinged(2 * INTERVAL) == harness.world.count("sipherd:nat_pings")
-    harness.dispatch.received_keepalive_responses = [*harness.keepalive_responses[-3:], 481 << 32 | 7]
+    harness.dispatch.received_keepalive_responses = PingResponses([*harness.keepalive_responses[-3:], 481 << 32 | 7])
     harness.pinged(1)
     own, other = (harness.context.tables.inbox(index).pop_batch(9) for index in (0, 1))
     assert own == []
@@ -163,7 +164,7 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
     ]
     assert codes == [3, 1]
     harness.dispatch.received_keepalive_responses, harness.context.index = (
-        list(range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)),
+        PingResponses(range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)),
         1,
     )
     harness.pinged(1)
@@ -177,12 +178,14 @@ def test_ping_response_received_by_other_worker_is_recorded(harness):
     assert harness.pinged(2 * INTERVAL)
     one, other = [keepalive_response & 0xFFFFFFFF for keepalive_response in harness.keepalive_responses[-2:]]
     harness.world.worker.internal_message_handlers[InternalMessage.NAT_PING_RESPONSES](array("I", [one]).tobytes())
-    assert harness.pinger.ping_scheduler.record_ping_responses([one, other], harness.world.worker.wall_ms) == [one]
+    assert harness.pinger.ping_scheduler.record_ping_responses(
+        PingResponses([one, other]), harness.world.worker.wall_ms
+    ) == [one]
 
 
 def test_tracing_also_sees_ping_responses(harness):
     harness.pinged(1)
-    assert harness.dispatch.received_keepalive_responses == []
+    assert harness.dispatch.received_keepalive_responses.count == 0
     harness.traffic.sip_trace_tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
     harness.pinged(1)
     assert harness.dispatch.received_keepalive_responses is None
@@ -232,3 +235,11 @@ def test_pings_leave_from_their_buffer_until_the_socket_fails(context, tmp_path_
         assert {phones.recv(2_000, socket.MSG_DONTWAIT).partition(b"CSeq")[0] for _ in range(count)} == expected
         assert harness.world.counters.get(SENT_DATAGRAMS) == count > 0
     assert harness.pinged() == count
+
+
+def test_workers_take_turns(harness):
+    ticks = []
+    for harness.context.index in (0, 1):
+        harness.pinged(2)
+        ticks.append(harness.pinger.next_tick_at)
+    assert (ticks[1] - ticks[0]) % nat_pinger.TICK_INTERVAL_S == pytest.approx(nat_pinger.TICK_INTERVAL_S / 2)

@@ -47,6 +47,7 @@ from proxy.features.stored_requests.request_store import RequestStore, StoredReq
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.limits.counters import EVENT_LOOP_ITERATIONS, IPC_MESSAGES_LOST_TO_FULL_INBOX, RECEIVED_DATAGRAMS
+from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.gateway_table import IS_DOWN_FIELD
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -776,7 +777,7 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(context, 
 
 def test_response_to_other_workers_ping_is_broadcast(context, tmp_path):
     with worker_with_settings(context, tmp_path / "own", workers={"udp": 3}) as harness:
-        harness.worker.loop.call_dispatcher.received_keepalive_responses = [200 << 32 | 7]
+        harness.worker.loop.call_dispatcher.received_keepalive_responses = PingResponses([200 << 32 | 7])
         harness.worker.loop.run_iteration()
         assert [len(context.tables.inbox(index).pop_batch(9)) for index in range(3)] == [0, 1, 1]
 
@@ -1006,9 +1007,8 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, setti
     with worker_with_settings(context, tmp_path / "own", **settings) as harness:
         harness.worker.loop.run_iteration()
         assert harness.worker.max_idle_between_heartbeats_s() > HEARTBEAT_INTERVAL_S, "there is no phone to ping"
-        assert harness.worker.loop.call_dispatcher.received_keepalive_responses == (
-            [] if settings["nat"]["ping"] else None
-        )
+        responses = harness.worker.loop.call_dispatcher.received_keepalive_responses
+        assert responses.count == 0 if settings["nat"]["ping"] else responses is None
         assert harness.send(), "register a phone, which may be behind NAT"
         worker, rests = (harness.worker.worker_context, [harness.worker.max_idle_between_heartbeats_s()])
         for later in (0.9, 0.2):
