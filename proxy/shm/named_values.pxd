@@ -7,13 +7,15 @@ from proxy.sip.grammar cimport slice_equals
 cdef bytes _ALL_BYTE_VALUES
 cdef BytesBuilder _encode_buffer
 
-@cython.locals(p="const unsigned char *", i=Py_ssize_t, name_end=Py_ssize_t, value_at=Py_ssize_t,
-               end=Py_ssize_t)
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, name_end=Py_ssize_t, end=Py_ssize_t)
 cpdef list decode_pairs(bytes blob)
+@cython.locals(p="const unsigned char *", value_at=Py_ssize_t, end=Py_ssize_t)
+cpdef Py_ssize_t find_pair_end(bytes blob, Py_ssize_t offset) except -1
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, value_at=Py_ssize_t,
                pair_end=Py_ssize_t)
 cpdef bytes find_value_by_name(bytes encoded_pairs, bytes name)
-@cython.locals(draft=BytesBuilder, name=bytes, value=bytes, low=Py_ssize_t, high=Py_ssize_t)
+@cython.locals(low=Py_ssize_t, high=Py_ssize_t)
+cpdef add_pair(BytesBuilder draft, bytes name, bytes value)
 cpdef bytes encode_pairs(list items)
 @cython.locals(p="const unsigned char *", name_end=Py_ssize_t, size=Py_ssize_t, count=int)
 cpdef int validate_and_count_name_value_pairs(

@@ -23,19 +23,22 @@ _encode_buffer = BytesBuilder()
 def decode_pairs(blob: bytes) -> NameValuePairs:
     """Decode a name-value list; raise CorruptRecord if it is truncated."""
     pairs: NameValuePairs = []
-    p = blob
-    i = 0
-    while i < len(blob):
-        name_end = i + 1 + p[i]
-        value_at = name_end + 2
-        if value_at > len(blob):
-            raise CorruptRecord("a list in a record is cut off")
-        end = value_at + get_u16(p, name_end)
-        if end > len(blob):
-            raise CorruptRecord("a list in a record is cut off")
-        pairs.append((p[i + 1 : name_end], p[value_at:end]))
-        i = end
+    p, offset = blob, 0
+    while offset < len(blob):
+        name_end, end = offset + 1 + p[offset], find_pair_end(blob, offset)
+        pairs.append((p[offset + 1 : name_end], p[name_end + 2 : end]))
+        offset = end
     return pairs
+
+
+def find_pair_end(blob: bytes, offset: int) -> int:
+    """Return the end of the pair at `offset`; raise CorruptRecord if it is truncated."""
+    p = blob
+    value_at = offset + p[offset] + 3
+    end = value_at + get_u16(p, value_at - 2) if value_at <= len(blob) else value_at
+    if end > len(blob):
+        raise CorruptRecord("a list in a record is cut off")
+    return end
 
 
 def find_value_by_name(encoded_pairs: bytes, name: bytes) -> bytes | None:
@@ -43,10 +46,7 @@ def find_value_by_name(encoded_pairs: bytes, name: bytes) -> bytes | None:
     p = encoded_pairs
     offset, end = 0, len(encoded_pairs)
     while offset < end:
-        value_at = offset + p[offset] + 3
-        pair_end = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
-        if pair_end > end:
-            raise CorruptRecord("a list in a record is cut off")
+        value_at, pair_end = offset + p[offset] + 3, find_pair_end(encoded_pairs, offset)
         if slice_equals(p, offset + 1, value_at - 2, name):
             return p[value_at:pair_end]
         offset = pair_end
@@ -55,18 +55,22 @@ def find_value_by_name(encoded_pairs: bytes, name: bytes) -> bytes | None:
 
 def encode_pairs(items: NameValuePairs) -> bytes:
     """Encode (name, value) pairs as a name-value list."""
-    draft = _encode_buffer
-    draft.reset()
+    _encode_buffer.reset()
     for name, value in items:
-        if len(name) > 0xFF or len(value) > 0xFFFF:
-            raise CorruptRecord("a name of more than 255 or a value of more than 65535 bytes")
-        low, high = len(value) & 0xFF, len(value) >> 8
-        draft.add_slice(_ALL_BYTE_VALUES, len(name), len(name) + 1)
-        draft.add(name)
-        draft.add_slice(_ALL_BYTE_VALUES, low, low + 1)
-        draft.add_slice(_ALL_BYTE_VALUES, high, high + 1)
-        draft.add(value)
-    return draft.to_bytes()
+        add_pair(_encode_buffer, name, value)
+    return _encode_buffer.to_bytes()
+
+
+def add_pair(draft: BytesBuilder, name: bytes, value: bytes) -> None:
+    """Append one pair to the name-value list in `draft`."""
+    if len(name) > 0xFF or len(value) > 0xFFFF:
+        raise CorruptRecord("a name of more than 255 or a value of more than 65535 bytes")
+    low, high = len(value) & 0xFF, len(value) >> 8
+    draft.add_slice(_ALL_BYTE_VALUES, len(name), len(name) + 1)
+    draft.add(name)
+    draft.add_slice(_ALL_BYTE_VALUES, low, low + 1)
+    draft.add_slice(_ALL_BYTE_VALUES, high, high + 1)
+    draft.add(value)
 
 
 def validate_and_count_name_value_pairs(

@@ -1,8 +1,12 @@
 cimport cython
-from proxy.features.media.zlib_format cimport compress, decompress
-from proxy.shm.named_values cimport decode_pairs, encode_pairs
+from proxy.features.media.zlib_format cimport compress, decompress, read_plain_head
+from proxy.shm.named_values cimport add_pair, find_pair_end
 from proxy.sip.address cimport Address
+from proxy.sip.bytes_builder cimport BytesBuilder
+from proxy.sip.grammar cimport Bytes, slice_equals
 from proxy.sip.message cimport Message
+
+cdef BytesBuilder _encode_buffer
 
 @cython.final
 cdef class PartySdp:
@@ -16,7 +20,7 @@ cdef class MediaSession:
     cdef public str recording_files, allows_handover
     cdef public bytes offerer_tag, answerer_tag, rollback_sdp, branches, separate_link_tag
     cdef public dict sdp_by_tag
-    @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, party_sdp=PartySdp, text=bytes,
+    @cython.locals(pairs=BytesBuilder, without_sdp=Py_ssize_t, tag=bytes, party_sdp=PartySdp, text=bytes,
                    packed=bytes)
     cpdef bytes encode(self)
     @cython.locals(party_sdp=PartySdp)
@@ -38,8 +42,11 @@ cdef class MediaSession:
     cpdef update_offer_answer_state(self, Message message, bytes received_sdp, bytes rewritten_sdp)
     cdef _store_dtls_roles(self, PartySdp answerer, bytes answer, bytes offerer_tag, bytes rewritten_answer)
 
-@cython.locals(session=MediaSession, party_sdp=PartySdp, pairs=list, name=bytes, value=bytes)
+@cython.locals(session=MediaSession, party_sdp=PartySdp, p=Bytes, offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t,
+               name=bytes, value=bytes)
+cdef MediaSession _read_session(bytes text)
+cpdef MediaSession decode_session_for_release(bytes data)
 cpdef MediaSession decode_media_session(bytes data)
-cdef _append_text_pair_if_set(list pairs, bytes name, str value)
-cdef _append_bytes_pair_if_set(list pairs, bytes name, bytes value)
+cdef _append_text_pair_if_set(BytesBuilder pairs, bytes name, str value)
+cdef _append_bytes_pair_if_set(BytesBuilder pairs, bytes name, bytes value)
 cpdef tuple sender_receiver_tags(Message message)

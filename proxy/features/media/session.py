@@ -10,17 +10,22 @@ import re
 import zlib
 from typing import Final, NamedTuple
 
+import cython
+
 from proxy.errors import CorruptRecord
 from proxy.features.media.profiles import MediaProfile, is_websocket
-from proxy.features.media.zlib_format import compress, decompress
+from proxy.features.media.zlib_format import compress, decompress, read_plain_head
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP, MAX_SDP_BYTES_PER_CALL
-from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
+from proxy.shm.named_values import add_pair, find_pair_end
 from proxy.sip.address import Address
+from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.message import Message
 
-# Attributes of `MediaSession`, by their names in the record.
-SESSION_STR_FIELDS_BY_RECORD_KEY: Final = {
-    b"engine": "relay_name",
+if not cython.compiled:
+    from proxy.sip.grammar import slice_equals
+
+# The attributes of `MediaSession` that few calls have, by their names in the record.
+_RARE_STR_FIELDS: Final = {
     b"number": "relay_call_id_suffix",
     b"former": "previous_relay",
     b"group": "relay_set_number",
@@ -33,11 +38,8 @@ SESSION_STR_FIELDS_BY_RECORD_KEY: Final = {
     b"handover": "allows_handover",
     b"recording": "recording_files",
 }
-SESSION_BYTES_FIELDS_BY_RECORD_KEY: Final = {
-    b"offerer": "offerer_tag",
-    b"answerer": "answerer_tag",
+_RARE_BYTES_FIELDS: Final = {
     b"before": "rollback_sdp",
-    b"branches": "branches",
     b"link": "separate_link_tag",
 }
 LINK_TAG_SUFFIX: Final = b"-link"
@@ -46,6 +48,7 @@ _DTLS_ACTIVE: Final = b"a=setup:active"
 _DTLS_PASSIVE: Final = b"a=setup:passive"
 _FAX_MEDIA_LINE: Final = b"m=image "
 _ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+_encode_buffer = BytesBuilder()
 
 
 class Link(NamedTuple):
@@ -96,7 +99,8 @@ class MediaSession:
 
     def encode(self) -> bytes:
         """Encode the session for the dialog record, without the SDPs if they are too large."""
-        pairs: NameValuePairs = []
+        pairs = _encode_buffer
+        pairs.reset()
         _append_text_pair_if_set(pairs, b"engine", self.relay_name)
         _append_text_pair_if_set(pairs, b"number", self.relay_call_id_suffix)
         _append_text_pair_if_set(pairs, b"former", self.previous_relay)
@@ -113,19 +117,19 @@ class MediaSession:
         _append_bytes_pair_if_set(pairs, b"answerer", self.answerer_tag)
         _append_bytes_pair_if_set(pairs, b"branches", self.branches)
         _append_bytes_pair_if_set(pairs, b"link", self.separate_link_tag)
-        without_sdp = len(pairs)
+        without_sdp = pairs.length
         _append_bytes_pair_if_set(pairs, b"before", self.rollback_sdp)
         for tag, party_sdp in self.sdp_by_tag.items():
             _append_bytes_pair_if_set(pairs, b"side", tag)
             _append_bytes_pair_if_set(pairs, b"received", party_sdp.received_sdp)
             _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
             _append_bytes_pair_if_set(pairs, b"setup", party_sdp.dtls_role)
-        if not pairs:
+        if not pairs.length:
             return b""
-        text = encode_pairs(pairs)
-        packed = compress(text)
+        text = pairs.to_bytes()
+        packed = compress(text, without_sdp)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
-            return compress(encode_pairs(pairs[:without_sdp]))
+            return compress(text[:without_sdp])
         return packed
 
     @property
@@ -308,37 +312,59 @@ class MediaSession:
 
 def decode_media_session(data: bytes) -> MediaSession:
     """Decode a stored session; unreadable data gives an empty session."""
-    session, party_sdp = MediaSession(), PartySdp()
-    if not data:
-        return session
     try:
-        pairs = decode_pairs(decompress(data, MAX_SDP_BYTES_PER_CALL))
+        return _read_session(decompress(data, MAX_SDP_BYTES_PER_CALL))
     except (zlib.error, CorruptRecord):
-        return session
-    for name, value in pairs:
-        if name == b"side":
+        return MediaSession()
+
+
+def decode_session_for_release(data: bytes) -> MediaSession:
+    """Decode what is needed to delete a session at its relay. The result may lack the SDPs, so never store it."""
+    try:
+        session = _read_session(read_plain_head(data))
+    except CorruptRecord:
+        return decode_media_session(data)
+    return session if session.branches else decode_media_session(data)  # see `has_unused_legs`
+
+
+def _read_session(text: bytes) -> MediaSession:
+    session, party_sdp = MediaSession(), PartySdp()
+    p, offset = text, 0
+    while offset < len(text):
+        start, end = offset + 1, offset + 1 + p[offset]  # of the name
+        offset = find_pair_end(text, offset)
+        value = p[end + 2 : offset]
+        if slice_equals(p, start, end, b"side"):
             party_sdp = session.sdp_by_tag[value] = PartySdp()
-        elif name == b"received":
+        elif slice_equals(p, start, end, b"received"):
             party_sdp.received_sdp = value
-        elif name == b"sent":
+        elif slice_equals(p, start, end, b"sent"):
             party_sdp.rewritten_sdp = value
-        elif name == b"setup":
+        elif slice_equals(p, start, end, b"setup"):
             party_sdp.dtls_role = value
-        elif name in SESSION_BYTES_FIELDS_BY_RECORD_KEY:
-            setattr(session, SESSION_BYTES_FIELDS_BY_RECORD_KEY[name], value)
-        elif name in SESSION_STR_FIELDS_BY_RECORD_KEY:
-            setattr(session, SESSION_STR_FIELDS_BY_RECORD_KEY[name], value.decode("utf-8", "replace"))
+        elif slice_equals(p, start, end, b"offerer"):
+            session.offerer_tag = value
+        elif slice_equals(p, start, end, b"answerer"):
+            session.answerer_tag = value
+        elif slice_equals(p, start, end, b"branches"):
+            session.branches = value
+        elif slice_equals(p, start, end, b"engine"):
+            session.relay_name = value.decode("utf-8", "replace")
+        elif (name := p[start:end]) in _RARE_BYTES_FIELDS:
+            setattr(session, _RARE_BYTES_FIELDS[name], value)
+        elif name in _RARE_STR_FIELDS:
+            setattr(session, _RARE_STR_FIELDS[name], value.decode("utf-8", "replace"))
     return session
 
 
-def _append_text_pair_if_set(pairs: NameValuePairs, name: bytes, value: str) -> None:
+def _append_text_pair_if_set(pairs: BytesBuilder, name: bytes, value: str) -> None:
     if value:
-        pairs.append((name, value.encode()))
+        add_pair(pairs, name, value.encode())
 
 
-def _append_bytes_pair_if_set(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
+def _append_bytes_pair_if_set(pairs: BytesBuilder, name: bytes, value: bytes) -> None:
     if value:
-        pairs.append((name, value))
+        add_pair(pairs, name, value)
 
 
 def sender_receiver_tags(message: Message) -> tuple[bytes, bytes]:
