@@ -80,7 +80,10 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
         NOTHING: "enabled",
         _any_of("flood", "enabled"): "sampling_time_unit reqs_density_per_unit",
         _any_of("flood", "enabled", "wrong_passwords"): "remove_latency trusted capacity",
-        _any_of("auth", "enabled"): "wrong_passwords",
+        Requirement(
+            "[auth] enabled = true or a gateway that checks passwords",
+            lambda config, _: config.auth.enabled or config.gateways,
+        ): "wrong_passwords",
     },
     "overload": {NOTHING: "target_ms stale_ms answers_per_second retry_after"},
     "storage": {

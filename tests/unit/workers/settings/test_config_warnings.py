@@ -55,6 +55,7 @@ MISTAKES = [
     (f'{TRUNK}uri = "sip:127.0.0.1"', "own address", (".1", ".1:5080")),
     (f'{TRUNK}uri = "sip:a.test:5061"', "port of TLS", ("5061", "5061;transport=udp")),
     ('[dialog]\ncdr_file = "none/c"', "create the directory", ("none", "var")),
+    ("[flood]\nwrong_passwords = 9\n", "wrong_passwords has no effect", ("9\n", f'9\n{TRUNK}uri = "sip:a.test"')),
     ("[gateways.out]", "has no gateways", ("]", '.members]\nnorth = { uri = "sip:a.test" }')),
     ('[node]\ndomains = ["a.test"]', "cannot reach a.test", ("[node]", '[listen]\nudp = ["192.0.2.1"]\n[node]')),
     ('[webhook]\nurl = "http://a.test"', "no call_started", ("]", ']\nevents = ["registered"]')),
