@@ -182,7 +182,7 @@ class CertificateRepository(ThreadingHTTPServer):
         self.requested_hosts_and_paths: list[tuple[str, str]] = []  # (Host, path)
         self.is_responding = threading.Event()
         self.is_responding.set()
-        self._thread = threading.Thread(target=self.serve_forever, args=(0.01,))
+        self._thread = threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True)
 
     def publish(self, path: str, content: bytes | str) -> str:
         """Serve `content` at `path`, and return its plain HTTP URL."""
