@@ -77,6 +77,14 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
     "provider-carrier": BenchmarkCase(
         "Provider: call to a carrier", "provider", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_CARRIER_CALL_OPTIONS), 0.5
     ),
+    "provider-300": BenchmarkCase(
+        "Provider: call to a carrier, 300 CPS",
+        "provider",
+        "",
+        "call",
+        (*_MEDIA_RELAY_OPTIONS, *_CARRIER_CALL_OPTIONS),
+        0.9,
+    ),
     "hidden": BenchmarkCase(
         "Provider: topology hiding",
         "provider",

@@ -169,7 +169,13 @@ class ServerComparisonRun:
             servers.append({"highest_rate": rate, **latency})
             deployment.stop()
         is_met = max_rates[0] > max_rates[1] and servers[0]["p99_ms"] < servers[1]["p99_ms"]
-        return {"title": case.title, "met": is_met, "servers": servers}
+        return {
+            "title": case.title,
+            "met": is_met,
+            "ratio": max_rates[1] / max_rates[0],
+            "limit": 1.0,
+            "servers": servers,
+        }
 
 
 def _await_cleanup_and_get_result(
@@ -259,7 +265,7 @@ def main() -> int:
     print_results(results, args.chart)
     for name, reason in failures.items():
         print(f"{name} FAILED: {reason}")
-    has_passed = all(row["ratio"] <= row["limit"] if "limit" in row else row["met"] for row in results.values())
+    has_passed = all(row["ratio"] <= row["limit"] for row in results.values())
     return 2 if failures else 0 if has_passed else 1
 
 

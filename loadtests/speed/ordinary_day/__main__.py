@@ -12,12 +12,13 @@ or if a server has not done all its work.
 from __future__ import annotations
 
 import argparse
+import os
 import resource
 import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,7 @@ from loadtests.comparison.report import format_table, format_with_range
 from loadtests.comparison.rounds import LoadFailed
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
+from loadtests.machine.processes import process_tree_pids
 from loadtests.nodes.servers import PROJECT_ROOT, wait_until
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed.ordinary_day.measurement import summarize, take_sample
@@ -57,11 +59,23 @@ def _wait_for_all_phones(providers: Sequence[Provider], state: str, count: Calla
     print(f"{time.strftime('%X')} all phones are {state}", file=sys.stderr)
 
 
-def _reach_steady_state(providers: Sequence[Provider], cleanup: ExitStack) -> None:
+def _confine_to_one_core(providers: Sequence[Provider]) -> None:
+    """Run the servers on the first core, and their phones, databases and relays on the others."""
+    first_core, *other_cores = sorted(os.sched_getaffinity(0))
+    servers = {pid for provider in providers for pid in process_tree_pids(provider.server.pid)}
+    for pid in {*process_tree_pids(os.getpid()), *servers}:
+        for thread in Path(f"/proc/{pid}/task").glob("*"):
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), [first_core] if pid in servers else other_cores)
+
+
+def _reach_steady_state(providers: Sequence[Provider], is_one_core: bool, cleanup: ExitStack) -> None:
     for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
         provider.start(cleanup)
     _wait_for_all_phones(providers, "registered", lambda provider: provider.population.report()["registered"])
     _wait_for_all_phones(providers, "in the database", Provider.count_location_rows)
+    if is_one_core:
+        _confine_to_one_core(providers)
     for provider in providers:
         provider.population.start_calls()
     time.sleep(providers[0].traffic.ramp_s + _SETTLING_S)
@@ -75,7 +89,7 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     providers = _create_providers(args, directory)
     with ExitStack() as cleanup:
-        _reach_steady_state(providers, cleanup)
+        _reach_steady_state(providers, args.one_core, cleanup)
         samples = {provider: [take_sample(provider)] for provider in providers}
         for _ in range(args.windows):
             time.sleep(args.seconds)
@@ -125,6 +139,7 @@ def main() -> int:
         sipherd=("", "also run the sipherd in this compiled source tree"),
     )
     parser.add_argument("--without-sipherd", action="store_true", help="run only the other servers")
+    parser.add_argument("--one-core", action="store_true", help="give the servers one core, and the rest the others")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
     return run_load_test_and_print_report(measure, args, _print_table)
