@@ -314,7 +314,7 @@ class ClusterSettings(ClusterMembershipSettings):
         ),
     ] = ()
     """Additional clusters that use the same sockets and keys, each with `id`, `peers` and
-    `contents`, and optionally `seed` and `tags`.
+    `contents`, and optionally `seed`, `tags` and `homes`.
     """
 
     def for_node(self, node_id: int) -> Self:

@@ -383,7 +383,8 @@ class Server:
 
         Args:
             name: The pipe's name.
-            limit: The uses per second. It is needed unless `[ratelimit] pipes` declares the pipe.
+            limit: The uses per second, or per window with "SBT". It is needed unless `[ratelimit] pipes` declares
+                the pipe.
             algorithm: The algorithm, such as "TAILDROP"; by default the configured one.
 
         Returns:
