@@ -5,7 +5,7 @@ from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.commands cimport RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
-from proxy.features.media.session cimport MediaSession, decode_media_session, decode_session_for_release
+from proxy.features.media.session cimport MediaSession, decode_media_session
 
 cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 

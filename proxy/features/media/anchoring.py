@@ -25,7 +25,7 @@ from proxy.features.media.quality import (
     parse_media_relay_quality_stats,
 )
 from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
-from proxy.features.media.session import MediaSession, decode_media_session, decode_session_for_release
+from proxy.features.media.session import MediaSession, decode_media_session
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO
 from proxy.sip.message import Message
 
@@ -166,7 +166,7 @@ class MediaAnchor:
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
-        session = decode_session_for_release(dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION))
+        session = load_media_session(dialog)
         session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         if not session.relay_name:
             self.on_session_deleted(dialog, session_id, session.recording_files, {})

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.features.media.zlib_format cimport compress, decompress, read_plain_head
+from proxy.features.media.zlib_format cimport compress, decompress
 from proxy.shm.named_values cimport add_pair, find_pair_end
 from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport BytesBuilder
@@ -45,7 +45,6 @@ cdef class MediaSession:
 @cython.locals(session=MediaSession, party_sdp=PartySdp, p=Bytes, offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t,
                name=bytes, value=bytes)
 cdef MediaSession _read_session(bytes text)
-cpdef MediaSession decode_session_for_release(bytes data)
 cpdef MediaSession decode_media_session(bytes data)
 cdef _append_text_pair_if_set(BytesBuilder pairs, bytes name, str value)
 cdef _append_bytes_pair_if_set(BytesBuilder pairs, bytes name, bytes value)

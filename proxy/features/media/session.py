@@ -14,7 +14,7 @@ import cython
 
 from proxy.errors import CorruptRecord
 from proxy.features.media.profiles import MediaProfile, is_websocket
-from proxy.features.media.zlib_format import compress, decompress, read_plain_head
+from proxy.features.media.zlib_format import compress, decompress
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import add_pair, find_pair_end
 from proxy.sip.address import Address
@@ -127,7 +127,7 @@ class MediaSession:
         if not pairs.length:
             return b""
         text = pairs.to_bytes()
-        packed = compress(text, without_sdp)
+        packed = compress(text)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
             return compress(text[:without_sdp])
         return packed
@@ -316,15 +316,6 @@ def decode_media_session(data: bytes) -> MediaSession:
         return _read_session(decompress(data, MAX_SDP_BYTES_PER_CALL))
     except (zlib.error, CorruptRecord):
         return MediaSession()
-
-
-def decode_session_for_release(data: bytes) -> MediaSession:
-    """Decode what is needed to delete a session at its relay. The result may lack the SDPs, so never store it."""
-    try:
-        session = _read_session(read_plain_head(data))
-    except CorruptRecord:
-        return decode_media_session(data)
-    return session if session.branches else decode_media_session(data)  # see `has_unused_legs`
 
 
 def _read_session(text: bytes) -> MediaSession:

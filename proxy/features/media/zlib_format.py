@@ -13,7 +13,7 @@ from typing import Final
 import cython
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u16, get_u32, immutable_copy, put_u16, put_u32, zeroed_buffer
+    from proxy.shm.little_endian import get_u32, immutable_copy, put_u16, put_u32, zeroed_buffer
     from proxy.sip.bytes_builder import put_bytes
 
 # Up to this size, a text is written as one stored block (RFC 1951 §3.2.4), which is faster to read.
@@ -21,9 +21,9 @@ MAX_UNCOMPRESSED_BYTES: Final = 768
 # the zlib header, and the flags of a final block
 _UNCOMPRESSED_STREAM_PREFIX: Final = b"\x78\x01\x01"
 _STORED_BLOCK_HEADER_BYTES: Final = 7  # the prefix, the length and its complement
-_PLAIN_HEAD_PREFIX: Final = b"\x78\x01\x00"  # the same for a stored block that is not the last
-_FIXED_HUFFMAN_PREFIX: Final = 3  # the flags of a final block with the fixed Huffman code
-_FIXED_HUFFMAN_PREFIX_BITS: Final = 3
+# the zlib header, and the flags of a final block with the fixed Huffman code
+_FIXED_HUFFMAN_PREFIX: Final = 0x03_01_78
+_FIXED_HUFFMAN_PREFIX_BITS: Final = 19
 _ADLER_MODULUS: Final = 65_521
 _CHECKSUM_BYTES: Final = 4
 _MIN_MATCH_BYTES: Final = 4
@@ -51,20 +51,11 @@ for each in range(30):
     DISTANCE_CODES[each] = _reverse_bits(each, 5)
 
 
-def compress(text: bytes, head_size: int = 0) -> bytes:
-    """Compress `text` to the zlib format. Its first `head_size` bytes stay readable for `read_plain_head`."""
-    if len(text) > MAX_UNCOMPRESSED_BYTES:
-        return _append_checksum(_build_compressed_block(text, head_size if head_size <= 0xFFFF else 0), text)
-    block = zeroed_buffer(_STORED_BLOCK_HEADER_BYTES + len(text) + _CHECKSUM_BYTES)
-    _put_stored_block(block, _UNCOMPRESSED_STREAM_PREFIX, text, len(text))
-    return _append_checksum(block, text)
-
-
-def read_plain_head(data: bytes) -> bytes:
-    """Return the uncompressed part before the compressed block in `data`; empty if there is none."""
-    if len(data) < _STORED_BLOCK_HEADER_BYTES or not data.startswith(_PLAIN_HEAD_PREFIX):
-        return b""
-    return data[_STORED_BLOCK_HEADER_BYTES : _STORED_BLOCK_HEADER_BYTES + get_u16(data, 3)]
+def compress(text: bytes) -> bytes:
+    """Compress the bytes `text` to the zlib format (RFC 1950)."""
+    if len(text) <= MAX_UNCOMPRESSED_BYTES:
+        return _append_checksum(_build_stored_block(text), text)
+    return _append_checksum(_build_compressed_block(text), text)
 
 
 def decompress(data: bytes, max_bytes: int) -> bytes:
@@ -74,24 +65,29 @@ def decompress(data: bytes, max_bytes: int) -> bytes:
     return zlib.decompressobj(0).decompress(data, max_bytes)
 
 
-def _put_stored_block(q: bytearray, prefix: bytes, text: bytes, size: int) -> None:
-    """Start the stream in `q` with `text[:size]`, uncompressed."""
-    put_bytes(q, 0, prefix, 0, 3)
+def _build_stored_block(text: bytes) -> bytearray:
+    """Return a zlib stream that holds `text` uncompressed, in a stored block. Its last bytes are
+    left free for the checksum.
+    """
+    size = len(text)
+    block = zeroed_buffer(_STORED_BLOCK_HEADER_BYTES + size + _CHECKSUM_BYTES)
+    q = block
+    put_bytes(q, 0, _UNCOMPRESSED_STREAM_PREFIX, 0, 3)
     put_u16(q, 3, size)
     put_u16(q, 5, size ^ 0xFFFF)
     put_bytes(q, _STORED_BLOCK_HEADER_BYTES, text, 0, size)
+    return block
 
 
-def _build_compressed_block(text: bytes, head_size: int) -> bytearray:
+def _build_compressed_block(text: bytes) -> bytearray:
     """Return the zlib header and the compressed `text`, followed by room for the checksum."""
     size = len(text)
-    block = zeroed_buffer(size + size // 8 + 24)  # a byte takes at most nine bits
+    block = zeroed_buffer(size + size // 8 + 16)  # a byte takes at most nine bits
     # where each four-byte string last occurred in the text, by its hash
     last_offsets = zeroed_buffer(4 << _MATCH_TABLE_HASH_BITS)
     p, q, table = text, block, last_offsets
-    _put_stored_block(q, _PLAIN_HEAD_PREFIX, text, head_size)
-    bit = _put_bits(q, 8 * (_STORED_BLOCK_HEADER_BYTES + head_size), _FIXED_HUFFMAN_PREFIX, _FIXED_HUFFMAN_PREFIX_BITS)
-    offset = head_size
+    bit = _put_bits(q, 0, _FIXED_HUFFMAN_PREFIX, _FIXED_HUFFMAN_PREFIX_BITS)
+    offset = 0
     while offset < size:
         length = match_start = 0
         if offset + _MIN_MATCH_BYTES <= size:

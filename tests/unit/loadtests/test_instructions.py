@@ -51,7 +51,7 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
 # For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
 FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
-    "call": (38_020, 28_150, 1_377, 19, 17, 19, 46),
+    "call": (38_020, 28_150, 1_377, 19, 17, 19, 47),
     "ping": (6_700, 4_020, 224, 2, 2, 4, 4),
     "keepalive": (3_840, 2_790, 100, 0, 0, 3, 4),
 }

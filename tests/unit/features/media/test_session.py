@@ -11,7 +11,6 @@ from proxy.features.media.session import (
     MediaSession,
     PartySdp,
     decode_media_session,
-    decode_session_for_release,
 )
 from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP
@@ -222,16 +221,3 @@ def test_unreadable_media_session_data_is_ignored():
         assert state_of(decode_media_session(data)) == state_of(MediaSession())
     media_session = decode_media_session(zlib.compress(unreadable))
     assert (media_session.relay_name, media_session.relay_set) == ("first", 0)
-
-
-@pytest.mark.parametrize("size", [1, MAX_UNCOMPRESSED_BYTES, 20_000])
-@pytest.mark.parametrize("branches", [b"", b" 1", b" 1 2"])
-@pytest.mark.parametrize("tags", [(b"a",), (b"a", b"b")])
-def test_release_reads_all_but_the_sdps_from_any_version(size, branches, tags):
-    sdps = {tag: PartySdp(Random(size).randbytes(size)) for tag in tags}
-    session = session_with(relay_name="first", previous_relay="second 1", branches=branches, sdp_by_tag=sdps)
-    for data in (session.encode(), zlib.compress(zlib.decompress(session.encode()), 1)):
-        released = decode_session_for_release(data)
-        assert released.has_unused_legs() == session.has_unused_legs()
-        released.sdp_by_tag = sdps
-        assert state_of(released) == state_of(session)

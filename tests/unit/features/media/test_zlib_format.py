@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES, compress, decompress, read_plain_head
+from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES, compress, decompress
 
 
 def assert_round_trip(text: bytes) -> int:
@@ -34,10 +34,3 @@ def test_matches_are_encoded_at_every_class_of_distance(bits):
 @pytest.mark.parametrize("size", [0, 1, *range(MAX_UNCOMPRESSED_BYTES, 780), 20_000])
 def test_incompressible_text_fits_the_buffer(size):
     assert_round_trip(bytes(Random(size).choices(range(144, 256), k=size)))
-
-
-@pytest.mark.parametrize("head_size", [0, 1, 999, 1_000])
-def test_head_is_readable_without_decompression(head_size):
-    text = Random(1).randbytes(100) * 10
-    data = compress(text, head_size)
-    assert (read_plain_head(data), zlib.decompress(data)) == (text[:head_size], text)
