@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
+import random
+import secrets
 import socket
 import sys
 import tempfile
@@ -26,17 +28,19 @@ _TIMER_K_S: Final = 6
 class _ColdCacheCounter(ValgrindInstructionCounter):
     """Restarts Valgrind's instrumentation for each wake-up, which empties its simulated caches."""
 
-    is_enabled = is_running = False
+    is_enabled = False
     wakeups = 0
+    _stop_request = 0  # the pointer to its arguments during a wake-up, so that little of this class is counted
 
     def send_request_to_valgrind(self, request: int) -> None:
         """Begin or end a wake-up."""
-        if self.is_enabled:
-            self.is_running = not self.is_running
-            self.wakeups += self.is_running
-            super().send_request_to_valgrind(
-                self.START_INSTRUMENTATION_REQUEST if self.is_running else self.STOP_INSTRUMENTATION_REQUEST
-            )
+        if self._stop_request:
+            self._client_request_function(self._stop_request)
+            self._stop_request = 0
+        elif self.is_enabled:
+            self.wakeups += 1
+            self._stop_request = self._argument_pointer_by_request[self.STOP_INSTRUMENTATION_REQUEST]
+            self._client_request_function(self._argument_pointer_by_request[self.START_INSTRUMENTATION_REQUEST])
 
 
 class SingleMessageBenchmark(NodeBenchmark):
@@ -122,6 +126,7 @@ class SingleMessageBenchmark(NodeBenchmark):
 def main(*operations: str) -> int:
     """Run each operation in a process of its own, which prints its PID and the number of wake-ups."""
     gc.disable()
+    secrets.randbits = random.Random(0).getrandbits  # a table's hash seed decides which tick sends the keepalive
     allocator.install_object_allocator()
     with tempfile.TemporaryDirectory() as directory:
         for operation in operations:

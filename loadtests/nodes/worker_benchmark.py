@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 from proxy.api.request import Policy
@@ -157,7 +158,7 @@ class WorkerBenchmark:
             "thread_time": 0.0,
         }
         clock = {name: itertools.repeat(value).__next__ for name, value in clock_values.items()}
-        event_loop.time = loop_io.time = type("Clock", (), clock)  # type: ignore[attr-defined]
+        event_loop.time = loop_io.time = SimpleNamespace(**clock)  # type: ignore[attr-defined, assignment]
         if seconds > 1:
             self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
             self.worker_event_loop.run_timers(self.now)

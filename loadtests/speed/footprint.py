@@ -10,7 +10,6 @@ Python reuses are not among them. Requires Debian's valgrind package.
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -63,11 +62,16 @@ def _read_profile(profile: Path, wakeups: int) -> Footprint:
     return Footprint(counts, lines, profile)
 
 
-def measure_footprints(operations: Sequence[str], directory: Path) -> dict[str, Footprint]:
-    """Run the operations under Valgrind, which writes its profiles to `directory`."""
+def measure_footprints(operations: Sequence[str], directory: Path, heap_layout: int = 0) -> dict[str, Footprint]:
+    """Run the operations under Valgrind, which writes its profiles to `directory`.
+
+    The cache lines depend on the addresses of objects, which even an environment variable shifts. So the caller's
+    environment is not inherited, and each `heap_layout` has another number of variables.
+    """
+    environment = {"PYTHONHASHSEED": "0"} | {f"PADDING_{size}": "." * size for size in range(37 * heap_layout)}
     command = [*_VALGRIND_COMMAND, "-q", f"--callgrind-out-file={directory}/%p", sys.executable]
     command += ["-m", "loadtests.nodes.single_messages", *operations]
-    output = subprocess.check_output(command, env={**os.environ, "PYTHONHASHSEED": "0"}, text=True)
+    output = subprocess.check_output(command, env=environment, text=True)
     return {
         operation: _read_profile(directory / pid, int(wakeups))
         for operation, (pid, wakeups) in zip(operations, map(str.split, output.splitlines()), strict=True)

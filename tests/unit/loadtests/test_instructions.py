@@ -51,9 +51,9 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
 # For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
 FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
-    "call": (38_020, 28_150, 1_377, 19, 17, 19, 47),
-    "ping": (6_700, 4_020, 224, 2, 2, 4, 4),
-    "keepalive": (3_840, 2_790, 100, 0, 0, 3, 4),
+    "call": (36_620, 27_220, 1_339, 19, 17, 19, 47),
+    "ping": (6_350, 3_800, 214, 2, 2, 4, 4),
+    "keepalive": (3_590, 2_680, 88, 0, 0, 3, 4),
 }
 
 
@@ -91,11 +91,11 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
 @needs_reference_platform
 def test_no_single_message_exceeds_its_footprint_limits(tmp_path):
     excessive = dict.fromkeys(FOOTPRINT_LIMITS)
-    for _ in range(3):  # the table's random hash seed may put the keepalive into the tick that starts a new cycle
+    for heap_layout in range(6):  # in some, collisions in Python's method cache add up to 4 % to the lines
         if excessive:
             excessive = {
                 operation: counts
-                for operation, (counts, *_) in measure_footprints([*excessive], tmp_path).items()
+                for operation, (counts, *_) in measure_footprints([*excessive], tmp_path, heap_layout).items()
                 if any(map(operator.gt, map(counts.get, FOOTPRINT_COLUMNS), FOOTPRINT_LIMITS[operation]))
                 or not counts["objects"]
             }
