@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import NamespaceNetwork
-from loadtests.nodes.rtpengine import Rtpengine
+from loadtests.nodes.rtpengine import RotatingRtpengine
 
 NG_PORT: Final = 2223
 _CUT_RULES: Final = f"""table ip cut {{
@@ -21,7 +21,7 @@ class NodeRelay:
     def __init__(self, network: NamespaceNetwork, node: int, directory: Path, media_ip: str, control_ip: str) -> None:
         self._network, self._node = network, node
         options = ("--delete-delay=30", "--log-level=4")  # the first is rtpengine's default
-        self._engine = Rtpengine(directory, control_ip, {"default": media_ip}, options, NG_PORT)
+        self._engine = RotatingRtpengine(directory, control_ip, {"default": media_ip}, options, NG_PORT)
         self.address = self._engine.address
 
     def start(self) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from loadtests.machine.ports import find_free_port, release_port, unique_loopback_address
-from loadtests.nodes.servers import wait_until
+from loadtests.nodes.servers import PROJECT_ROOT, wait_until
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
 # two relays on one address would use the same RTP ports
@@ -61,12 +61,14 @@ class Rtpengine:
             *(f"--interface={interface}" for interface in self.interfaces),
             *(f"--listen-ng={self.address}", "--delete-delay=0"),
             *(f"--recording-dir={self.recordings_dir}", "--recording-method=pcap"),
-            *(f"--port-min={_RTP_PORTS[0]}", f"--port-max={_RTP_PORTS[1]}"),
             *self.options,
         ]
         with self.log_path.open("wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+            self.process = subprocess.Popen(self._add_port_range(command), stdout=log, stderr=log)
         assert wait_until(lambda: self.ng_command("ping", 0.1) is not None, 20), self.log_tail
+
+    def _add_port_range(self, command: list[str]) -> list[str]:
+        return [command[0], f"--port-min={_RTP_PORTS[0]}", f"--port-max={_RTP_PORTS[1]}", *command[1:]]
 
     def __exit__(self, *_: object) -> None:
         assert self.process is not None
@@ -105,3 +107,11 @@ class Rtpengine:
         assert response is not None
         call_ids: list[bytes] = response[b"calls"]
         return call_ids
+
+
+class RotatingRtpengine(Rtpengine):
+    """A relay that gets another port range at each start, as in the provider tutorial. It needs its own directory."""
+
+    def _add_port_range(self, command: list[str]) -> list[str]:
+        script = PROJECT_ROOT / "conf/failover/rotate-rtp-ports"
+        return ["env", f"STATE_DIRECTORY={self.log_path.parent}", str(script), *command]
