@@ -72,7 +72,8 @@ class NamespaceNetwork:
             port = f"node{node}"
             peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
             self.run_ip_command(PHONES_NAMESPACE, "link", "add", port, "type", "veth", *peer)
-            self.run_ip_command(PHONES_NAMESPACE, "link", "set", port, "master", "br0", "up")
+            # A port that has left the bridge would otherwise respond to ARP, so its node could still send.
+            self.run_ip_command(PHONES_NAMESPACE, "link", "set", port, "master", "br0", "arp", "off", "up")
             self.run_ip_command(node, "addr", "add", f"{node_static_address(node)}/24", "dev", "eth0")
             self.run_ip_command(node, "link", "set", "eth0", "up")
 
