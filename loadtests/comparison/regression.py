@@ -1,4 +1,4 @@
-"""Regression limits for the comparisons with Kamailio, derived from the ratios in docs/performance.md.
+"""Regression limits for the benchmarks, derived from the figures in docs/performance.md.
 
 A goal is where a ratio should be, and missing it is only reported. A benchmark fails if it misses its goal and is also
 clearly worse than the published figure.

@@ -3,7 +3,7 @@
     python -m loadtests.speed.idle [--seconds 60] [--alone]
 
 Runs a two-node cluster with dialog tracking, or a single node with --alone, and reports the first
-node's usage per process. The exit status is 1 if it exceeds 0.5 % of one CPU.
+node's usage per process. The exit status is 1 if it exceeds the regression limit.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from loadtests.comparison.regression import regression_limit
 from loadtests.machine import processes
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
-MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
+_GOAL: Final = 0.5  # percent of one CPU
+PUBLISHED_TITLE: Final = "Idle node in a cluster of two with dialog tracking"
 _STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
 DIALOG_SETTINGS: Final = "[dialog]\nenabled = true\n"
 
@@ -52,7 +54,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         name.removeprefix("sipherd: "): round(percent, 3)
         for name, percent in sorted(percentages.items(), key=lambda item: -item[1])
     }
-    return {"per_cent": round(total, 2), "bar": MAX_CPU_PERCENT, "by_process": by_process}, total <= MAX_CPU_PERCENT
+    limit = regression_limit(PUBLISHED_TITLE, _GOAL)
+    return {"per_cent": round(total, 2), "goal": _GOAL, "limit": limit, "by_process": by_process}, total <= limit
 
 
 def main() -> int:

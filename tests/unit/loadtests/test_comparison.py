@@ -12,6 +12,7 @@ from loadtests.comparison.cases import ALL_CASES, PROVIDER_TLS_CASES, VOIP_PROVI
 from loadtests.comparison.regression import published_ratio, regression_limit
 from loadtests.comparison.rounds import LoadFailed, compare_cpu_costs, run_alternating_rounds
 from loadtests.nodes.setups import settings
+from loadtests.speed import idle
 from loadtests.speed.registrations import PUBLISHED_TITLES
 
 RATE = 1_000
@@ -119,6 +120,7 @@ def test_each_published_benchmark_finds_its_regression_limit():
     for title in (
         *(case.title for case in cases),
         *PUBLISHED_TITLES.values(),
+        idle.PUBLISHED_TITLE,
         "Kamailio 5.6",
         "Signing",
         "Verification",
