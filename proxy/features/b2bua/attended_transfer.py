@@ -20,6 +20,7 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import has_media_relay, sdp_after_relay
 from proxy.features.b2bua.reinvite import Reinvite, noop_sdp_callback
+from proxy.features.b2bua.sdp_origin import keep_rewriting_sdp_origin
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
 from proxy.sip.message import Message
@@ -258,6 +259,7 @@ class TransferTargetSdpFetcher(Reinvite):
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.answer_offer(transfer_state.transferee_sdp, lambda: None)
         if dialog is not None:
+            keep_rewriting_sdp_origin(dialog, self.recipient)  # the ACK may still await the 2xx or the media relay
             dialog.update_or_retry(self.bridged_calls.store_transfer_and_update_timers, None)
             _release_transfer_target(self.bridged_calls, dialog)
 

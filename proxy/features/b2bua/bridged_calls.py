@@ -13,7 +13,7 @@ from proxy.core.client_request import AckRequest
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference, TransferState
 from proxy.dialog.bridged import find_other_dialog_of_bridge, store_transfer_state
-from proxy.dialog.cseq_shift import allocate_cseq, last_sent_cseq
+from proxy.dialog.cseq_shift import allocate_cseq, translate_cseq_for_forwarding
 from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState, EndReason
@@ -201,7 +201,7 @@ class BridgedCalls:
         party = self.find_party(end)
         if party is None:
             return None
-        ack = self.send_ack(end, last_sent_cseq(party), sdp_answer)
+        ack = self.send_ack(end, initial_invite_cseq(party), sdp_answer)
 
         def end_leg(callee: Party) -> int:
             callee.state, callee.ended_at_ms = DialogState.DELETED, self.worker.wall_ms
@@ -217,6 +217,11 @@ class BridgedCalls:
             retry = partial(self.send_ack_and_bye_for_unwanted_2xx, dialog_key, callee_tag, sdp_answer)
             party.dialog.store.queue_commit_retry(retry)
         return ack
+
+
+def initial_invite_cseq(callee: Party) -> int:
+    """Return the CSeq with which a callee got this server's INVITE. A BYE or NOTIFY may have overtaken its ACK."""
+    return translate_cseq_for_forwarding(callee, callee.dialog.invite_cseq)
 
 
 def _encode_worker_message(dialog_key: bytes, body: bytes) -> bytes:

@@ -504,7 +504,7 @@ class BridgeManager(BridgedCalls):
         if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
             return False
         calls = [item for item in (dialog, self.find_dialog_bridged_to(dialog)) if item is not None]
-        transfer_states = [item.transfer for item in calls]
+        transfer_states = [item.transfer for item in calls if item.is_live]
         if method == "INVITE" and any(
             transfer_state is not None and transfer_state.step != STEP_CALLS_BRIDGED
             for transfer_state in transfer_states

@@ -149,9 +149,16 @@ class Reinvite(TimerOwner):
         )
         if has_new_contact and not awaits_answer:  # the prepared ACK has the old Contact
             self.ack_request = bridged_calls.build_ack(self.recipient, response.cseq, b"")
+        elif awaits_answer and not is_new and self.ack_request is None and self._has_call_ended():
+            answer = bridged_calls.hold_sdp(self.received_sdp)  # no other will come (RFC 3261 §13.2.2.4)
+            self.ack_request = bridged_calls.build_ack(self.recipient, response.cseq, answer)
         if self.ack_request is not None:
             self.ack_request.send()
         return awaits_answer or self.ack_request is not None
+
+    def _has_call_ended(self) -> bool:
+        dialog = self.transfer.bridged_calls.load_dialog(self.recipient.dialog_key)
+        return dialog is None or not dialog.is_live
 
     def _update_media_state(self, response: Message) -> None:
         """Note the party's SDP, or undo a rejected offer at the media relay."""

@@ -96,8 +96,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
     party_key, sent_origin = _party_origin_key(party), [origin]
 
     def update(dialog: Dialog) -> bool:
-        stored = dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, party_key)
-        last_origin = _decode_origin(stored) or _initial_sdp_origin(dialog, party)
+        last_origin = _last_sdp_origin(dialog, party)
         sent_origin[0] = origin
         if last_origin is not None and (last_origin.is_rewritten or dialog.has_bridge_state() or dialog.media_move):
             version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
@@ -108,6 +107,24 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
     if sent_origin[0].line() == origin.line():
         return sdp
     return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
+
+
+def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None:
+    """Have a party's o= lines rewritten even after the transfer state of its call has been removed."""
+
+    def update(dialog: Dialog) -> bool:
+        origin = _last_sdp_origin(dialog, party)
+        return origin is not None and dialog.put_entry(
+            _SDP_ORIGINS_RECORD_FIELD, _party_origin_key(party), origin._replace(is_rewritten=True).encode()
+        )
+
+    store_media_relay_sdp_origins(dialog)
+    dialog.update_or_retry(update)
+
+
+def _last_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin | None:
+    stored = dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, _party_origin_key(party))
+    return _decode_origin(stored) or _initial_sdp_origin(dialog, party)
 
 
 def _initial_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin | None:

@@ -42,7 +42,7 @@ from proxy.features.b2bua.attended_transfer import (
     ask_transfer_target_for_sdp_offer,
     restore_consultation_call,
 )
-from proxy.features.b2bua.bridged_calls import BridgedCalls
+from proxy.features.b2bua.bridged_calls import BridgedCalls, initial_invite_cseq
 from proxy.features.b2bua.bridged_media import receive_through_relay
 from proxy.features.b2bua.bridging import can_complete_bridging, mark_transferee_and_target_as_bridged
 from proxy.features.b2bua.connected_line import connected_line_header
@@ -163,7 +163,7 @@ class Transfer(TransferorDialog):
         ):
             transfer_state.target_sdp = extract_sdp(self.early_sdp_response)
         if transfer_state.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
-            transfer_state.target_ack_cseq = self._last_target_cseq(transfer_state)
+            transfer_state.target_ack_cseq = self._target_invite_cseq(transfer_state)
         if transfer_state.target_sdp:
             self._offer_target_sdp_to_transferee(transfer_state)
         else:
@@ -189,10 +189,10 @@ class Transfer(TransferorDialog):
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
-    def _last_target_cseq(self, transfer_state: TransferState) -> int:
-        """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
+    def _target_invite_cseq(self, transfer_state: TransferState) -> int:
+        """Return the CSeq of the INVITE to the transfer target, or 0 if its leg is gone."""
         target = self.bridged_calls.find_party(transfer_state.target_endpoint)
-        return 0 if target is None else last_sent_cseq(target)
+        return 0 if target is None else initial_invite_cseq(target)
 
     def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""

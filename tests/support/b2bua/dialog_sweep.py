@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.sweep import DialogSweep
 
 
@@ -14,3 +15,9 @@ class NotifyingSweep(DialogSweep):
 
     def on_ongoing_dialog_timer(self, dialog) -> None:
         self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
+
+    def clean_up_ended_dialog(self, dialog) -> None:
+        if is_dialog_removable(dialog, dialog.store.wall, dialog.store.rules.ended_dialog_retention_s):
+            dialog.remove()
+        else:
+            self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)

@@ -5,8 +5,11 @@ from __future__ import annotations
 import random
 import re
 from functools import partial
+from itertools import product
 
 from proxy.dialog.states import EndReason
+from proxy.sip.message import parse
+from proxy.sip.patching import build_response
 from tests.support.b2bua.attended_transfer import AttendedTransfer
 from tests.support.b2bua.blind_transfer import CARRIER_SDP, TARGET_SDP, BlindTransfer, build_sdp
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
@@ -32,6 +35,9 @@ class RandomTransfer(BlindTransfer):
         self.responded: set[tuple[bytes, str]] = set()
         self.hung_up: set[str] = set()
         self.byes: dict[str, bytes] = {}
+        self.responses: dict[tuple[bytes, str], bytes] = {}  # the latest of each server transaction
+        self.unacknowledged: dict[tuple[DeskPhone, bytes, int], bytes] = {}  # 2xx responses by Call-ID and CSeq
+        self.sdps: dict[str, list[str]] = {name: [sdp] for name, sdp in SDP_BY_PARTY.items()}
         super().__init__(directory, policy=policies.with_registrar(policy))
         self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
         self.advance(1)
@@ -52,6 +58,39 @@ class RandomTransfer(BlindTransfer):
         super().call(caller, callee, *sdps, **options)
         self.responded.add((callee.last("INVITE").branch, "INVITE"))
 
+    def send(self, phone, data: bytes):
+        message = parse(data)
+        if self.rng and not message.is_request and message.cseq_method in RESPONDED_METHODS:
+            is_new = self.responses.get((message.branch, message.cseq_method)) != data
+            self.responses[message.branch, message.cseq_method] = data
+            if is_new and (message.cseq_method, message.status) == ("INVITE", 200):
+                self.unacknowledged[phone, message.call_id, message.cseq] = data
+        return super().send(phone, data)
+
+    def deliver(self, sent) -> None:
+        """Deliver datagrams, and repeat the response to each retransmitted request."""
+        super().deliver(sent)
+        own_address = self.world.worker.server_identity.listeners[0]
+        for datagram in sent:
+            if self.rng and datagram.to == own_address:  # a response to the INVITE of a crashed worker
+                self.deliver(self.world.deliver(datagram.message.data, own_address))
+        for datagram, phone in product(sent, self.phones.values()):
+            request = datagram.message
+            if not request.is_request or phone.at != datagram.to:
+                continue
+            if request.method == "ACK":
+                self.unacknowledged.pop((phone, request.call_id, request.cseq), None)
+            elif response := self.responses.get((request.branch, request.method)):
+                self.send(phone, response)
+            elif self.rng and request.method == "BYE" and (request.branch, "BYE") in self.responded:
+                self.send(phone, build_response(request, 200, b"OK"))  # `respond` took only the latest BYE
+
+    def with_version(self, name: str, sdp: str) -> str:
+        """Return the next SDP of phone `name`, whose version rises with each change."""
+        if self.rng and sdp not in ("", self.sdps[name][-1]):
+            self.sdps[name].append(sdp)
+        return sdp.replace("o=- 1 1 ", f"o=- 1 {len(self.sdps[name])} ")
+
     def pending_methods(self, name: str) -> list[str]:
         """Return the methods of the requests that phone `name` has not responded to yet."""
         messages = [message for message in self.phones[name].received if message.is_request]
@@ -67,10 +106,10 @@ class RandomTransfer(BlindTransfer):
         if method == "INVITE":
             status = 481 if status == 200 and name in self.hung_up else status
             sdp = SDP_BY_PARTY[name] if sdp is None else sdp
-            self.answer(phone, sdp if status < 300 else "", status)
+            self.answer(phone, self.with_version(name, sdp if status < 300 else ""), status)
             return
         if method == "UPDATE":
-            self.send(phone, phone.reply(200, method, headers=SDP, body=SDP_BY_PARTY[name]))
+            self.send(phone, phone.reply(200, method, headers=SDP, body=self.with_version(name, SDP_BY_PARTY[name])))
             return
         self.send(phone, phone.reply(200, method))
         self.hung_up.add(name)
@@ -96,8 +135,13 @@ class RandomTransfer(BlindTransfer):
         self.deliver(self.world.collect_sent_messages())
 
     def sweep_three_times(self) -> None:
-        """Run the sweep once per second for three seconds."""
+        """Run the sweep, and the phones' retransmissions, once per second for three seconds."""
         for _ in range(3):
+            for name, bye in self.byes.items():
+                if not any(each.cseq_method == "BYE" and each.status >= 200 for each in self.phones[name].received):
+                    self.send(self.phones[name], bye)
+            for (phone, *_), answer in [*self.unacknowledged.items()]:
+                self.send(phone, answer)
             self.sweep()
             self.advance(1)
 
@@ -126,7 +170,8 @@ class RandomTransfer(BlindTransfer):
         elif event == "repeats itself":
             self.send(phone, phone.history[-1])
         elif event == "moves":
-            self.send(phone, phone.in_dialog("UPDATE", headers=SDP, body=sdp_with_new_port(name)))
+            sdp = self.with_version(name, sdp_with_new_port(name))
+            self.send(phone, phone.in_dialog("UPDATE", headers=SDP, body=sdp))
         elif event == "transfers":
             refer = phone.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
             self.send(phone, refer)
@@ -149,7 +194,9 @@ class RandomTransfer(BlindTransfer):
             self.send(self.phones[name], bye)
         for _ in range(5):
             self.respond_to_all()
-            self.advance(20)
+            self.sweep_three_times()
+            self.respond_to_all()
+            self.advance(17)
             self.sweep_three_times()
 
     def assert_nothing_is_left(self) -> None:

@@ -80,6 +80,8 @@ class FakeRelay:
         if kind == "delete":
             self.calls.discard(call)
             return {"result": "ok", **self.delete_result}
+        if kind == "query":
+            return {"result": "ok"} if call in self.calls else {"result": "error", "error-reason": "Unknown call-id"}
         if kind.endswith(" media"):
             return {"result": "ok"} if self.can_play_media else {"result": "error", "error-reason": "none"}
         self.calls.add(call)

@@ -17,6 +17,7 @@ class DialogChecker:
         self.unacknowledged: dict[Exchange, Message] = {}  # this phone's 2xx responses to the server's re-INVITEs
         self._by_branch: dict[tuple[bytes, str], Exchange] = {}
         self._own_methods: dict[Exchange, str] = {}  # of the requests that the server has created
+        self._invites: set[tuple[bytes, int]] = set()  # Call-ID and CSeq of those received
         self._sent_acks: set[Exchange] = set()
         self._completed: set[Exchange] = set()  # the INVITEs to which this phone has sent a final response
 
@@ -42,7 +43,11 @@ class DialogChecker:
         if self._by_branch.setdefault((request.branch, request.method), exchange) != exchange:
             self._report("another request had this branch (§8.1.1.7)", request)
         is_forwarded = len(request.values(VIA)) > 1
+        if request.method == "INVITE":
+            self._invites.add((request.call_id, request.cseq))
         if request.method == "ACK":
+            if not is_forwarded and (request.call_id, request.cseq) not in self._invites:
+                self._report("no INVITE had this CSeq (§13.2.2.4)", request)
             self.unacknowledged.pop(exchange, None)
         elif request.method == "CANCEL" or is_forwarded:
             return

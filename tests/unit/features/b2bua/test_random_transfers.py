@@ -23,7 +23,6 @@ from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomAttendedTran
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
-from tests.support.features.blf_harness import Harness
 from tests.support.recorded import recorded_section
 
 RECORDING = Path(__file__).with_name("random_transfers.txt")
@@ -121,6 +120,31 @@ def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     assert [command.split()[0] for command in commands[before:]] == ["play"]
 
 
+@pytest.mark.parametrize("is_anchored", [False, True])
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("is_offer_first", [False, True])
+@pytest.mark.parametrize("leaving_party", ["carrier", "103"])
+def test_offer_of_target_is_acknowledged_after_hangup(tmp_path, leaving_party, is_offer_first, crashes, is_anchored):
+    """The fixtures check that the ACK continues the target's SDP session."""
+    harness = RandomAttendedTransfer(tmp_path, policies.transfer_renegotiate, random.Random(1 if is_anchored else 0))
+    assert bool(harness.relays) == is_anchored
+    if is_offer_first:
+        harness.respond("103")
+    if crashes:
+        (harness.relays.restart if is_anchored else harness.world.start_worker)()
+    if is_anchored:
+        harness.relays.relay.defers_responses = True
+    harness.hang_up(leaving_party)
+    if is_anchored:
+        harness.relays.relay.defers_responses = False
+        harness.relays.relay.respond()
+    if not is_offer_first:
+        harness.hung_up.discard("103")  # its 2xx crosses the BYE
+        harness.respond("103")
+    harness.settle()
+    assert harness.target.last("ACK").cseq == harness.target.last("INVITE").cseq
+
+
 def test_notify_after_forwarded_bye_has_another_cseq(tmp_path):
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     harness.hang_up("carrier")
@@ -149,7 +173,6 @@ def received_lines(harness):
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     rng, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
     harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, rng)
-    Harness.last = None  # the recording judges this test
     happened = [harness.run_random_event() for _ in range(rng.randrange(3, 9))]
     harness.settle()
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
