@@ -79,8 +79,13 @@ FULL_OPT_MODULES = {
 # These consist of small accessors and short loops over a record's header, which -O3 inlines and unrolls.
 UNROLL_FLAGS = ["-O3"]
 UNROLLED_MODULES = {"chains", "changes", "dialog", "fields", "record", "slabs", "table"}
-# With -w alone, GCC would still run the analyses for the -Wall in Python's own flags.
-COMPILE_FLAGS = ["-g0", "-w", "-Wno-all", "-pthread", "-fno-plt", "-ffunction-sections"]
+# The analyses for the warnings in Python's own flags take time.
+COMPILE_FLAGS = ["-g0", "-Wno-all", "-Wno-sign-compare", "-pthread", "-fno-plt", "-ffunction-sections"]
+# GCC 14 rejects these, so older compilers must too. -w would hide them.
+COMPILE_FLAGS += [
+    f"-Werror={name}"
+    for name in ("implicit-function-declaration", "implicit-int", "incompatible-pointer-types", "int-conversion")
+]
 LINK_FLAGS = ["-pthread"]
 # For all modules and the linker, after the flags above. .ci/profile-guided sets them.
 EXTRA_FLAGS = os.environ.get("SIPHERD_CFLAGS", "").split()

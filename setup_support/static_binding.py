@@ -111,8 +111,8 @@ def _bind_methods(code: str, bindings: StaticBindings) -> str:
         slot = f"((struct {match['vtable']} *)0)->{match['slot']}"
         if not function.startswith(f"__pyx_f_{bindings.prefix}"):
             declarations[function] = f"extern {HIDDEN} __typeof__(*{slot}) {function};\n"
-        # The slot's `self` has the type of the class that first declared the method.
-        return f"((__typeof__({slot})){function})"
+        # The slot's `self` has the type of the class that first declared the method. GCC would warn about a cast.
+        return f"((__typeof__({slot})){{(void *){function}}})"
 
     code = VIRTUAL_CALL.sub(call_directly, code)
     return code.replace(DECLARATIONS_MARKER, DECLARATIONS_MARKER + "".join(declarations.values()))

@@ -34,7 +34,7 @@ def is_witness(party: Party) -> bool:
 
 def store_last_seen(dialog: Dialog) -> None:
     """Record that the gateway still has the call."""
-    dialog.update_or_retry(Dialog.put_optional_field, b"seen", b"%d" % _ms_since_answer(dialog))
+    dialog.update_or_retry(type(dialog).put_optional_field, b"seen", b"%d" % _ms_since_answer(dialog))
 
 
 def on_answer_retransmitted(dialog: Dialog) -> None:
