@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 import json
+import os
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -215,7 +216,10 @@ def is_server_stopping(directory: Path) -> bool:
 
 def _open_health_sources(directory: Path) -> HealthCheckInputs:
     def open_arena(name: str) -> Arena:
-        return Arena.open_shared(str(directory / name))
+        path = directory / name
+        if path.exists() and not os.access(path, os.R_OK | os.W_OK):
+            raise PermissionError(path)  # `Arena` reports this like a file that does not exist yet
+        return Arena.open_shared(str(path))
 
     has_cluster = (directory / "cluster.status").exists()
     has_conditions = (directory / "runs.state").exists()

@@ -319,6 +319,12 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
 
+@pytest.mark.parametrize("name", ["processes.table", "workers.table", "storage.state"])
+def test_health_is_unknown_if_a_table_is_inaccessible(waiter, monkeypatch, name):
+    monkeypatch.setattr(os, "access", lambda path, mode: path.name != name)  # root may open any file
+    assert health.check_health(waiter.directory).status == 3
+
+
 def test_server_with_incomplete_files_counts_as_starting(waiter):
     for name in ("storage.state", RELOAD_STATE_FILE):
         (waiter.directory / name).unlink()
