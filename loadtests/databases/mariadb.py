@@ -72,6 +72,7 @@ class MariaDb(SqlServer):
                 "--innodb-log-file-size=32M",
                 "--performance-schema=OFF",
                 "--skip-name-resolve",
+                "--skip-ssl",  # the default before MariaDB 11.4
                 *self.os_user_options,
                 *self.command_line_options,
             ],
@@ -86,7 +87,7 @@ class MariaDb(SqlServer):
     def execute_sql(self, statements: str, database: str = "") -> str:
         """Run statements as the administrator and return the client's output."""
         return subprocess.run(
-            ["mariadb", "--no-defaults", "-uroot", f"-S{self.socket}", "-BN", database],
+            ["mariadb", "--no-defaults", "--skip-ssl", "-uroot", f"-S{self.socket}", "-BN", database],
             input=statements,
             check=True,
             capture_output=True,
