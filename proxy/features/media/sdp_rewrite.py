@@ -280,6 +280,9 @@ class PendingSdpRewrite:
                 return False
             self._request_move(session, SESSION_LOST)
             self._assign_relay(session.relay_name, session)
+        elif self._follows_failed_over_offer(session):
+            self.media_anchor.discard_session(self.dialog, session)
+            self._assign_relay(session.relay_name, session)
         elif self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
                 relay_client.deletes_for_down_relays.append(failed_session)
@@ -295,6 +298,14 @@ class PendingSdpRewrite:
             return False
         self.send_command(session)
         return True
+
+    def _follows_failed_over_offer(self, session: MediaSession) -> bool:
+        """Return True if another offer has moved the call to a new session while this one waited for the old relay.
+
+        rtpengine 12.5 would connect the ports of that other offer. An offer in a response may be its retransmission.
+        """
+        has_moved = bool(session.previous_relay) and session.relay_name != self.relay_name
+        return has_moved and self.is_subsequent_offer and self.message.is_request
 
     def _store_result(self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes) -> None:
         """Store the media relay's rewritten SDP in the media session. If the call has moved to

@@ -156,7 +156,7 @@ def test_late_offer_is_answered_in_ack(call):
     for _ in range(2):
         assert call.forwarded_port(call.proxy.send(call.alice, ack.encode()), "ACK") == 14000
         assert call.bob.last("ACK").from_tag == call.bob.last("INVITE").from_tag
-    assert call.relay.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.relay.pop_commands() == ["offer bob 5000", "answer bob alice2 4000"]
     call.request(call.alice, "INVITE")
     assert call.reply(call.bob, 200, "INVITE", sdp(5002)) == 15002
     assert call.relay.pop_commands() == ["offer bob alice2 5002"]
@@ -220,7 +220,7 @@ def test_late_offer_in_reliable_183_is_answered_in_prack(call):
     for _ in range(2):
         assert call.request(call.alice, "PRACK", sdp(4000)) == 14000
         call.reply(call.bob, 200, "PRACK")
-    assert call.relay.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.relay.pop_commands() == ["offer bob 5000", "answer bob alice2 4000"]
 
 
 def test_relay_uses_fork_that_answered_not_last_early_media(call):

@@ -38,6 +38,14 @@ def late_offer(office, alice, bob):
     return alice.dial("bob", has_offer=False), bob.call
 
 
+def changed_late_offer(office, alice, bob):
+    bob.call_status = 183
+    alice.dial("bob", has_offer=False)
+    bob.call.port += 100
+    bob.call.respond(200)
+    return alice.call, bob.call
+
+
 def rejected_hold(office, alice, bob):
     alice.dial("bob")
     for holder, other in ((alice, bob), (bob, alice)):
@@ -140,7 +148,7 @@ def pickup(office, alice, bob, carol):
 FEATURES = [
     *(call, late_offer, rejected_hold, click_to_dial, parking, direct_parking),
     *(blind_transfer, renegotiated_transfer_by_caller, attended_transfer, transfer_to_held_target),
-    *(transfer_rejected_by_transferee, transfers_with_music, pickup),
+    *(transfer_rejected_by_transferee, transfers_with_music, pickup, changed_late_offer),
 ]
 
 

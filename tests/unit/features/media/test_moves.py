@@ -55,7 +55,8 @@ def finish(office, call):
     office.unreachable_relays.clear()
     office.wait(4)
     assert not office.relay.active_call_ids()
-    return orjson.loads(format_cdr(*office.ended_calls.values(), ()))
+    # Without a `delete-delay`, rtpengine 12.5 reports no statistics.
+    return {"media": {}} | orjson.loads(format_cdr(*office.ended_calls.values(), ()))
 
 
 def count_invites(*calls):

@@ -110,7 +110,7 @@ def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     dialog = media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
     stop_music(media, dialog, b"bob")
-    assert proxy.relay.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
+    assert proxy.relay.pop_commands() == ["offer bob 5000", "stop media bob"]
     proxy.relay.is_unresponsive = True
     start_music(media, dialog, b"bob"), proxy.wait(1)
     warned = [event for level, event, _ in proxy.world.log.events if level != "debug"]
