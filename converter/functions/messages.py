@@ -213,7 +213,8 @@ def _convert_remove_header(scope: TranslationScope, call: FunctionCall) -> Pytho
     received = python_expression_for_received_message(scope)
     kind = argument_text(scope, call, 1) or call.name.removeprefix("remove_hf").lstrip("_")
     if kind:  # "re" or "glob", or the flag "r" or "g" of OpenSIPS 2
-        pattern = "^" + fnmatch.translate(name) if kind[0] == "g" else python_regex(name)
+        # Python 3.14 ends the pattern with \z, which older versions reject.
+        pattern = "^" + fnmatch.translate(name)[:-1] + "Z" if kind[0] == "g" else python_regex(name)
         if re.search(r"\$[\w(]", name) or any(
             re.search(pattern, header, re.I) for header in _HEADERS_MANAGED_BY_SIPHERD[:9]
         ):

@@ -217,7 +217,8 @@ def is_server_stopping(directory: Path) -> bool:
 def _open_health_sources(directory: Path) -> HealthCheckInputs:
     def open_arena(name: str) -> Arena:
         path = directory / name
-        if path.exists() and not os.access(path, os.R_OK | os.W_OK):
+        path.stat()  # since Python 3.14, `exists` hides a PermissionError
+        if not os.access(path, os.R_OK | os.W_OK):
             raise PermissionError(path)  # `Arena` reports this like a file that does not exist yet
         return Arena.open_shared(str(path))
 
