@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -80,6 +81,9 @@ class Prometheus:
         try:
             with urllib.request.urlopen(url, timeout=20) as response:
                 series = json.load(response)["data"]["result"]
+        except urllib.error.HTTPError as error:  # not ready yet
+            error.close()
+            return []
         except OSError:  # still starting
             return []
         return [item["metric"] | {"value": float(item["value"][1])} for item in series]

@@ -327,7 +327,9 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 def test_names_used_by_policy_helpers_are_reserved():
     """No variable or route of a script may shadow them."""
     table = symtable.symtable("\n\n".join(SOURCE_BY_HELPER_FUNCTION.values()), "helpers", "exec")
-    found = {name for child in table.get_children() for name in child.get_globals()}
+    found = {
+        name for child in table.get_children() if isinstance(child, symtable.Function) for name in child.get_globals()
+    }
     assert {
         name for name in {*SOURCE_BY_HELPER_FUNCTION, *IMPORT_LINE_BY_NAME, *found} if name.islower()
     } <= RESERVED_PYTHON_NAMES

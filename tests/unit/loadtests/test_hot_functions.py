@@ -26,6 +26,7 @@ def test_pattern_survives_a_new_method_in_the_module(symbol, pattern):
 
 @pytest.mark.compiled
 @pytest.mark.skipif(not shutil.which("nm"), reason="Debian's package binutils is missing")
+@pytest.mark.optimised
 def test_hot_functions_of_different_packages_are_close_together():
     (library,) = PROJECT_ROOT.glob("proxy/libsipherd.*.so")
     lines = subprocess.check_output(["nm", "--defined-only", library], text=True).splitlines()

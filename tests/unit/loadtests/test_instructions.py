@@ -20,7 +20,6 @@ from loadtests.speed.instructions import (
 )
 from proxy.constants import TCP
 from tests.support.sizes import IS_FULL_SIZE
-from workers.udp import event_loop
 
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
 # needs more for something every message requires, raise the limit and give the reason in the
@@ -67,7 +66,7 @@ def needs_reference_platform(test):
         "libc copies differently without AVX2": "avx2" in Path("/proc/cpuinfo").read_text(),
     }.items():
         test = pytest.mark.skipif(not is_met, reason=reason)(test)
-    return test
+    return pytest.mark.optimised(test)
 
 
 @pytest.fixture(scope="module")
@@ -107,8 +106,7 @@ def test_no_single_message_exceeds_its_footprint_limits(tmp_path):
 
 @pytest.mark.compiled
 @pytest.mark.parametrize("operation", [*BENCHMARK_OPERATIONS, "hidden"])
-def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path, monkeypatch):
-    monkeypatch.setattr(event_loop, "time", event_loop.time)  # the simulation replaces the clock
+def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path):
     assert count_uncompiled_function_calls(operation, tmp_path, 4) == {}
 
 
@@ -125,8 +123,6 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
     monkeypatch.setattr(
         ValgrindInstructionCounter, "send_request_to_valgrind", lambda _, request: counts.append(request)
     )
-    for loop in (tcp_tls_benchmark.worker_loop, tcp_tls_benchmark.event_loop):
-        monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
     world = tcp_tls_benchmark.TcpTlsBenchmark(tmp_path, TCP, 2)
     try:
         tcp_tls_benchmark.run_batches(world, mode, 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import json
+import sys
 import weakref
 from xml.dom import minidom
 
@@ -58,6 +59,8 @@ def late_link(payload):
 def test_cycles_are_collected_without_a_full_collection(handler, is_suspended):
     if is_suspended and heap_slices.__file__.endswith(".py"):
         pytest.skip("needs the compiled modules")
+    if is_suspended and sys.version_info >= (3, 14):
+        pytest.skip("Python 3.14 has no slices")
 
     def serve():
         # Each tick is due for one slice.
