@@ -9,6 +9,7 @@ import signal
 import socket
 from contextlib import ExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import h11
 import pytest
@@ -170,7 +171,7 @@ def test_listen_address_and_listen_failure_are_logged_once(context, lines, monke
             assert (
                 f'management interface cannot listen address={address} reason="Address already' in await next_log_line()
             )
-            monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
+            monkeypatch.setattr(socket, "create_server", Mock(side_effect=MemoryError))
             assert "reason=MemoryError()" in await next_log_line(), "a different reason is logged again"
             monkeypatch.setattr(socket, "create_server", create_server)
         assert f"management interface listening address={address}" in await next_log_line()
