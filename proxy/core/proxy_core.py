@@ -188,6 +188,15 @@ class ProxyCore:
         if not forward_response_fast(self.worker, data, listener):
             self._dispatch_parsed_message(_parse_datagram(listener, data), data, source, listener)
 
+    def replay_request(self, data: bytes, source: Address, listener: int) -> None:
+        """Handle a stored request again. It is not counted, because a node infers from that count that it is online."""
+        message = _parse_datagram(listener, data)
+        try:
+            if isinstance(message, Message) and message.is_request:
+                self._receive_request(message, source, listener)
+        except BadMessage as error:
+            self._reject_malformed(data, error, source, listener)
+
     def _dispatch_parsed_message(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
         """Dispatch a result of `_parse_datagram` as a request, a response or a non-SIP datagram."""
         try:
@@ -196,6 +205,7 @@ class ProxyCore:
                 return
             message = parsed
             if message.is_request:
+                self.worker.counters.add(REQUESTS_RECEIVED, 1)
                 self._receive_request(message, source, listener)
             else:
                 self._receive_response(message, source, listener)
@@ -258,7 +268,6 @@ class ProxyCore:
     def _receive_request(self, message: Message, source: Address, listener: int) -> None:
         """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
-        worker.counters.add(REQUESTS_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
         if match == ABSORBED_BY_TRANSACTION:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission

@@ -39,7 +39,7 @@ def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferSta
             core.worker.counters.add(CALL_TRANSFERS_STARTED, 1)
         _call_transfer_target(core, dialog, transfer_state)
     else:
-        core.receive(
+        core.replay_request(
             transfer_state.refer_request,
             address_from_sockaddr(transfer_state.refer_source),
             transfer_state.refer_listener_id,

@@ -145,6 +145,19 @@ def test_offer_of_target_is_acknowledged_after_hangup(tmp_path, leaving_party, i
     assert harness.target.last("ACK").cseq == harness.target.last("INVITE").cseq
 
 
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("kind", [RandomTransfer, RandomAttendedTransfer])
+def test_resumed_transfer_does_not_count_as_received_traffic(tmp_path, kind, policy):
+    """A node that has lost its peers would conclude that it is not cut off, and fail ringing calls over."""
+    harness = kind(tmp_path, policy)
+    world, received = harness.world, ("core:rcv_requests", "core:rcv_replies")
+    world.start_worker(), world.wait(5)
+    before = [*map(world.count, received)]
+    NotifyingSweep(world.bridged_calls).process_due_dialogs()
+    assert "INVITE" in [sent.message.method for sent in world.collect_sent_messages() + world.wait(1)]
+    assert [*map(world.count, received)] == before
+
+
 def test_notify_after_forwarded_bye_has_another_cseq(tmp_path):
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     harness.hang_up("carrier")
