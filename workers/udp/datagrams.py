@@ -9,7 +9,6 @@ import os
 import select
 import socket
 import struct
-from contextlib import suppress
 from typing import Any, Final
 
 from proxy.limits.source_keys import source_key_from_sockaddr
@@ -43,17 +42,25 @@ def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -
 
 
 def receive_datagram(fd: int) -> bytes | None:
-    """Return the next datagram of a connected socket; None if there is none, or on an error."""
+    """Return the next datagram of a connected socket.
+
+    The result is empty if the peer's port is closed, and None if there is no datagram or after another error.
+    """
     try:
         return os.read(fd, MAX_DATAGRAM_BYTES)
+    except ConnectionRefusedError:
+        return b""
     except OSError:
         return None
 
 
-def send_datagram(fd: int, data: bytes) -> None:
-    """Send a datagram on a connected socket, ignoring errors."""
-    with suppress(OSError):
+def send_datagram(fd: int, data: bytes) -> bool:
+    """Send a datagram on a connected socket. Return False if the peer's port is closed; ignore other errors."""
+    try:
         os.write(fd, data)
+    except OSError as error:
+        return not isinstance(error, ConnectionRefusedError)
+    return True
 
 
 class SystemPoller(Poller):

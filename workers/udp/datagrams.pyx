@@ -166,14 +166,19 @@ cdef char datagram_buffer[BUFFER_BYTES]
 
 
 def receive_datagram(int fd):
-    """Return the next datagram of a connected socket; None if there is none, or on an error."""
+    """Return the next datagram of a connected socket.
+
+    The result is empty if the peer's port is closed, and None if there is no datagram or after another error.
+    """
     cdef ssize_t size = recv(fd, datagram_buffer, BUFFER_BYTES, MSG_DONTWAIT)
-    return None if size < 0 else PyBytes_FromStringAndSize(datagram_buffer, size)
+    if size < 0:
+        return b"" if errno == ECONNREFUSED else None
+    return PyBytes_FromStringAndSize(datagram_buffer, size)
 
 
 def send_datagram(int fd, bytes data not None):
-    """Send a datagram on a connected socket, ignoring errors."""
-    c_send(fd, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), MSG_DONTWAIT)
+    """Send a datagram on a connected socket. Return False if the peer's port is closed; ignore other errors."""
+    return c_send(fd, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), MSG_DONTWAIT) >= 0 or errno != ECONNREFUSED
 
 
 cdef class SystemPoller(Poller):

@@ -18,8 +18,10 @@ from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
+from proxy.features.media_moves.relay_choice import is_loopback_relay
 from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import request_media_check
 from workers.runtime.internal_messages import InternalMessage
@@ -46,6 +48,8 @@ class MediaRelaySockets:
         self._socket_opened_callback = watch
         self._fd_by_relay_address: dict[str, int] = {}
         self.socket_by_fd: dict[int, socket.socket] = {}
+        self._relay_address_by_fd: dict[int, str] = {}
+        self.on_port_closed: Callable[[str], None] = lambda _: None  # gets the relay's address
 
     def send(self, relay_address: str, datagram: bytes) -> None:
         """Send a command datagram to a media relay.
@@ -58,7 +62,13 @@ class MediaRelaySockets:
                 fd = self._open_socket(relay_address, parse_endpoint(relay_address, DEFAULT_RTPENGINE_NG_PORT))
             except (OSError, ValueError):  # a name that has not resolved, or an invalid address from another node
                 return
-        send_datagram(fd, datagram)
+        if not send_datagram(fd, datagram):
+            self.on_port_closed(relay_address)
+
+    def connected_host(self, relay_address: str) -> str:
+        """Return the IP address to which a relay's commands go; empty if none has been sent."""
+        sock = self.socket_by_fd.get(self._fd_by_relay_address.get(relay_address, -1))
+        return "" if sock is None else str(sock.getpeername()[0])
 
     def on_name_resolved(self, relay_address: str, result: NextHopResult) -> None:
         """Connect the socket of a relay with a host name. It keeps its address while DNS lists that one, or none."""
@@ -82,7 +92,7 @@ class MediaRelaySockets:
             sock.close()
             raise
         fd = self._fd_by_relay_address[relay_address] = sock.fileno()
-        self.socket_by_fd[fd] = sock
+        self.socket_by_fd[fd], self._relay_address_by_fd[fd] = sock, relay_address
         self._socket_opened_callback(fd)
         return fd
 
@@ -94,6 +104,9 @@ class MediaRelaySockets:
         for _ in range(_MAX_RESPONSES_PER_READ):
             datagram = receive_datagram(fd)
             if datagram is None:  # nothing more to read, or the relay is unreachable
+                return
+            if not datagram:
+                self.on_port_closed(self._relay_address_by_fd[fd])
                 return
             try:
                 client.on_datagram(datagram)
@@ -119,11 +132,22 @@ class MediaRelayListUpdater:
         )
         name = f"{process_context.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._relay_client = MediaRelayClient(worker, self._relay_status_table, sockets.send, name)
+        self._relay_client.liveness.is_on_failed_node = self._is_on_failed_node
+        sockets.on_port_closed = self._relay_client.liveness.on_port_closed
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
         install_media_anchoring(worker, self._media_anchoring_feature)
         self._media_anchoring_feature.allows_handover = process_context.config.media.handover
         if BridgeManager in worker.features:
             _enable_moves(process_context, worker, self._media_anchoring_feature)
+
+    def _is_on_failed_node(self, relay_address: str) -> bool:
+        """Return True if a cluster peer has stopped responding, and a relay may be on its machine."""
+        state, cluster = self._process_context.tables.cluster_state, self._process_context.config.cluster
+        if state is None or state.peer_sync_state() == PEERS_IN_SYNC or is_loopback_relay(relay_address):
+            return False
+        peer_hosts = [url.host for url in cluster.peers.values()]
+        has_unknown_hosts = cluster.from_database or any(map(is_host_name, peer_hosts))
+        return has_unknown_hosts or self._sockets.connected_host(relay_address) in peer_hosts
 
     def configure_media_relays(self, relay_sets: MediaRelaySets, hold_music_path: str) -> None:
         """Set the media relay sets to use for new calls, and the path of the music on hold file."""

@@ -29,6 +29,8 @@ cdef class MediaRelayClient(TimerOwner):
     cdef BytesBuilder ng_command_builder
     cdef readonly dict pending_commands, relays_by_name, relay_sets_by_number
     cdef public object deletes_for_down_relays
+    cdef readonly object liveness
+    cdef dict silences
     cdef object unsent_delete_commands
     cdef int deletes_in_flight
     cdef bint is_timer_running

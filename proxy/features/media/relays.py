@@ -1,8 +1,8 @@
 """Non-blocking client for media relays, using rtpengine's ng protocol over UDP.
 
-A command is retransmitted until its response arrives or it times out. Only a timeout marks a relay
-as down, never an error response; it is then pinged every second. Relays reuse the gateway code for
-selection, weights and health state.
+A command is retransmitted until its response arrives or it times out. A ping accompanies the last
+retransmission. The relay is marked as down only if both go without a response, and is then pinged
+every second. Relays reuse the gateway code for selection, weights and health state.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from proxy.core.context import WorkerContext
 from proxy.features.media.bencode import BencodeValue, KeyFilter, add_bencoded, bencode_loads
+from proxy.features.media.relay_liveness import RelayLiveness, Silence
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.selection import ORDER_BY_WEIGHT, GatewaySelector
@@ -86,6 +87,7 @@ class NgCommand(TimerOwner):
             return
         if self.send_count < len(RETRANSMIT_INTERVALS_S):
             self.send(now)
+            self.client.liveness.ping(self.relay_name)
         else:
             self.client.on_timeout(self)
 
@@ -113,6 +115,8 @@ class MediaRelayClient(TimerOwner):
         self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
         self.relays_by_name: dict[str, Gateway] = {}
         self.relay_sets_by_number: dict[int, GatewaySet] = {}
+        self.silences: dict[str, Silence] = {}
+        self.liveness = RelayLiveness(self, self.silences)
 
     def set_relays(self, sets: Mapping[int, list[Gateway]], draining_relays: Collection[tuple[int, str]] = ()) -> None:
         """Replace the configured sets of media relays.
@@ -198,6 +202,8 @@ class MediaRelayClient(TimerOwner):
         if command is None or not command.send_count:
             return
         del self.pending_commands[cookie]
+        if self.silences:
+            self.silences.pop(command.relay_name, None)
         self.set_relay_health(command.relay_name, False)
         response = parse_ng_response(body)
         if response.get(b"result") == b"error" and not command.is_error_expected:
@@ -207,10 +213,13 @@ class MediaRelayClient(TimerOwner):
         self._finish(command, response)
 
     def on_timeout(self, command: NgCommand) -> None:
-        """Fail a command that has timed out, and mark its relay as down."""
+        """Fail a command that has timed out, and mark its relay as down unless that responds to pings."""
         del self.pending_commands[command.cookie]
         self.worker.counters.add(MEDIA_RELAY_TIMEOUTS, 1)
-        self.set_relay_health(command.relay_name, True)
+        sent_at = command.first_retransmission_at - RETRANSMIT_INTERVALS_S[0]
+        if not self.liveness.has_responded_since(command.relay_name, sent_at):
+            self.liveness.on_timeout(command.relay_name, sent_at)
+            self.set_relay_health(command.relay_name, True)
         self._finish(command, None)
 
     def _finish(self, command: NgCommand, response: NgResponse | None) -> None:
@@ -274,9 +283,7 @@ class MediaRelayClient(TimerOwner):
         although those calls have since moved to other relays. The `delete` commands remove the
         sessions that such offers created.
         """
-        for name in self.relays_by_name:
-            if self.is_relay_down(name):
-                self.send_command(name, {"command": "ping"}, ignore_response)
+        self.liveness.tick()
         for _ in range(min(len(self.deletes_for_down_relays), MAX_SESSION_DELETES_PER_TICK)):
             relay_name, session_id = self.deletes_for_down_relays.popleft()
             if self.is_relay_down(relay_name):

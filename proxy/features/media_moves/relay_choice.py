@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
@@ -9,7 +10,10 @@ from proxy.features.media.move_state import BY_COMMAND, NODE_FAILOVER, RELAY_UNR
 from proxy.features.media.relays import MediaRelayClient, NgResponse, is_unknown_session
 from proxy.features.media.session import MediaSession
 
-_LOOPBACK_PREFIXES: Final = ("127.", "[::1]")
+_LOOPBACK_ADDRESS: Final = re.compile(
+    r"(127[.\d]+|\[::1]|(.+\.)?localhost|localhost[46]?(\.localdomain[46]?)?|ip6-(localhost|loopback))\.?(:\d+)?",
+    re.IGNORECASE,
+)
 
 
 def cause_to_move(call: Dialog, relay_name: str, response: NgResponse | None) -> bytes:
@@ -24,7 +28,12 @@ def cause_to_move(call: Dialog, relay_name: str, response: NgResponse | None) ->
 def is_on_peer_loopback(call: Dialog, relay_name: str) -> bool:
     """Return True if another node created a call's session, at an address that means another relay here."""
     is_from_peer = (call.media_node or b"%d" % call.node) != b"%d" % call.store.rules.node_id
-    return is_from_peer and relay_name.startswith(_LOOPBACK_PREFIXES)
+    return is_from_peer and is_loopback_relay(relay_name)
+
+
+def is_loopback_relay(relay_name: str) -> bool:
+    """Return True if a relay's address is a loopback address, or one of the usual names for it."""
+    return _LOOPBACK_ADDRESS.fullmatch(relay_name) is not None
 
 
 def choose_relay(client: MediaRelayClient, call: Dialog, session: MediaSession, move: MediaMove) -> str:

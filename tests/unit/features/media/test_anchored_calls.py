@@ -371,7 +371,7 @@ def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
     call.request(call.bob, "INVITE", sdp(5002))
     call.proxy.wait(3)
     assert call.bob.received[-1].status == 500
-    assert call.relay.pop_commands() == ["?"] * len(RETRANSMIT_INTERVALS_S) * MAX_RELAY_ATTEMPTS
+    assert call.relay.pop_commands() == ["?"] * len(RETRANSMIT_INTERVALS_S) * (MAX_RELAY_ATTEMPTS + 2), "with two pings"
     call.alice.received.clear()
     call.send_invite()
     call.proxy.wait(3)

@@ -51,7 +51,8 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     relay_client, call.relay.is_unresponsive = (call.proxy.world.worker.features[MediaAnchor].relay_client, True)
     call.request(call.alice, "UPDATE", sdp(4002)), call.proxy.wait(0.65)
-    assert (call.relay.pop_commands(), relay_client.is_relay_down(call.relay.name)) == (["?"] * 3, False)
+    assert call.relay.pop_commands() == ["?"] * 6, "the offer and a ping, three times each"
+    assert not relay_client.is_relay_down(call.relay.name)
     call.proxy.wait(0.1)
     assert relay_client.is_relay_down(call.relay.name)
     assert call.proxy.table.down_reason(relay_client.relays_by_name[call.relay.name].state_table_row) == b"silent"
@@ -77,8 +78,8 @@ def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
     for number in range(3 * MAX_SESSION_DELETES_IN_FLIGHT):
         client.delete_session(call.relay.name, b"%d" % number, done.append)
     call.proxy.wait(0.75)
-    assert (done, client.pending_commands) == ([None] * 3 * MAX_SESSION_DELETES_IN_FLIGHT, {})
-    assert len(call.relay.pop_commands()) == len(RETRANSMIT_INTERVALS_S) * MAX_SESSION_DELETES_IN_FLIGHT
+    assert (done, len(client.pending_commands)) == ([None] * 3 * MAX_SESSION_DELETES_IN_FLIGHT, 1), "a ping remains"
+    assert len(call.relay.pop_commands()) == len(RETRANSMIT_INTERVALS_S) * (MAX_SESSION_DELETES_IN_FLIGHT + 1)
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):

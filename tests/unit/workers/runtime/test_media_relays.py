@@ -12,6 +12,7 @@ import pytest
 from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
 from tests.support.calls.world import World
 from workers.control.commands import CommandRegistry
@@ -112,6 +113,26 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
     )
 
 
+@pytest.mark.parametrize("state", [PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE, PEERS_RESYNC_PENDING])
+@pytest.mark.parametrize(
+    ("peer", "relay", "is_on_peer"),
+    [
+        ("192.0.2.2", "192.0.2.2", True),
+        ("192.0.2.2", "192.0.2.7", False),
+        ("node2.example", "192.0.2.7", True),
+        ("node2.example", "localhost", False),
+    ],
+)
+def test_relay_has_failed_with_its_node(state, peer, relay, is_on_peer):
+    cluster = SimpleNamespace(peers={2: SimpleNamespace(host=peer)}, from_database=False)
+    tables = SimpleNamespace(cluster_state=SimpleNamespace(peer_sync_state=lambda: state))
+    updater: Any = SimpleNamespace(
+        _process_context=SimpleNamespace(tables=tables, config=SimpleNamespace(cluster=cluster)),
+        _sockets=SimpleNamespace(connected_host=lambda _: relay),
+    )
+    assert MediaRelayListUpdater._is_on_failed_node(updater, f"{relay}:2223") == (is_on_peer and state != PEERS_IN_SYNC)
+
+
 def test_relays_from_table_are_added_to_configured_ones():
     media = MediaSettings(rtpengine=("192.0.2.7",), table="rtpengine")
     read = {"engines": ["192.0.2.8:2223=2", "192.0.2.7:2223=9", "1 == 192.0.2.7:2223"]}
@@ -131,7 +152,7 @@ def test_relays_that_overflow_table_do_not_affect_others():
 
 
 def test_relay_response_is_received_on_sending_socket():
-    delivered, failed, watched = [], [], []
+    delivered, failed, watched, closed = [], [], [], []
 
     def received(datagram: bytes) -> None:
         delivered.append(datagram)
@@ -141,6 +162,7 @@ def test_relay_response_is_received_on_sending_socket():
     client: Any = SimpleNamespace(on_datagram=received, pending_commands={b"1": None})
     core: Any = SimpleNamespace(log_internal_error=failed.append)
     sockets = MediaRelaySockets(watched.append)
+    sockets.on_port_closed = closed.append
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as relay:
         relay.bind(("127.0.0.1", 0))
         relay.settimeout(20)
@@ -152,10 +174,12 @@ def test_relay_response_is_received_on_sending_socket():
             relay.sendto(response, commands[0][1])
         (fd,) = watched
         sockets.receive(fd, client, core)
+        assert not closed
         relay.connect(relay.getsockname())  # as if the relay had stopped
         for _ in range(3):
             sockets.send(f"127.0.0.1:{relay.getsockname()[1]}", b"three")
         sockets.receive(fd, client, core)
+        assert closed == [f"127.0.0.1:{relay.getsockname()[1]}"] * 2, "found by the second send, and by the read"
     sockets.send("[no address", b"four")
     assert (delivered, len(failed)) == ([b"bad", b"good" * 10_000], 1), "one bad response does not affect the others"
     sockets.socket_by_fd[fd].close()
