@@ -87,6 +87,15 @@ def test_watchdog_is_notified_only_while_all_processes_run(make_server, manager)
     wait_for(lambda: is_watchdog_notified_within(manager, 1.5))
 
 
+def test_watchdog_is_notified_before_and_after_an_upgrade_loads(make_server, manager, monkeypatch):
+    monkeypatch.setenv("WATCHDOG_USEC", "3600000000")  # so that no periodic ping is due
+    server = make_server(SETTINGS, "sip").launch()
+    wait_for(lambda: manager.has_received("READY=1"))
+    server.signal(signal.SIGUSR2)
+    wait_for(lambda: manager.has_received("STATUS=running, version"))
+    assert manager.received.count("WATCHDOG=1") == 2
+
+
 def is_watchdog_notified_within(manager: Manager, seconds: float) -> bool:
     before = manager.listen().count("WATCHDOG=1")
     try:

@@ -198,6 +198,8 @@ class Supervisor:
             resources, system, self.worker_generations, self.child_process_slots
         )
         self._heartbeats_checked_at = self._watchdog_pinged_at = system.now()
+        if has_children:  # systemd's timeout has kept running while this version was loading
+            resources.systemd_notifier.notify_watchdog()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
         self._pending_signals: deque[int] = deque()
         self._unhandled_child_exits: deque[ProcessExit] = deque()
@@ -522,10 +524,14 @@ class Supervisor:
         self._feed_watchdog(now)
 
     def _feed_watchdog(self, now: float) -> None:
-        """Ping the systemd watchdog if every child has sent a heartbeat since the last ping."""
+        """Ping the systemd watchdog if every running child has sent a heartbeat since the last ping.
+
+        A child that is starting or exiting sends none, and has a deadline of its own.
+        """
         if now - self._watchdog_pinged_at < self.resources.systemd_notifier.watchdog_ping_interval_s:
             return
-        if all(slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid for slot in self.child_process_slots):
+        running = (x for x in self.child_process_slots if x.pid and x.ready_at is not None and x.exit_deadline is None)
+        if all(slot.heartbeat_at > self._watchdog_pinged_at for slot in running):
             self._watchdog_pinged_at = now
             self.resources.systemd_notifier.notify_watchdog()
 

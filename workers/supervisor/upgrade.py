@@ -72,14 +72,16 @@ class LiveUpgradeProcedure:
                 resources.live_upgrade_history.start_command, self._build_upgrade_state(), _DRY_RUN_TIMEOUT_S
             )
             log.notice("upgrading", version=VERSION, to=version)
-            exec_with_state(
-                resources.live_upgrade_history.start_command,
-                self._build_upgrade_state(),
-                resources.systemd_notifier.environment,
-            )
+            self._exec(resources.live_upgrade_history.start_command, self._build_upgrade_state())
         except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
             self._increment_counter(counters.SERVER_UPGRADES_REJECTED)
+
+    def _exec(self, program: ServerCommandLine, state: UpgradeState) -> NoReturn:
+        """Replace this process with another version, which gets the whole watchdog timeout to load."""
+        notifier = self.supervisor_resources.systemd_notifier
+        notifier.notify_watchdog()
+        exec_with_state(program, state, notifier.environment)
 
     def _dry_run(self, program: ServerCommandLine, state: UpgradeState, timeout_s: float) -> ReloadOrUpgradeSteps[str]:
         """Test in a separate process whether another program version could take over this server.
@@ -214,7 +216,7 @@ class LiveUpgradeProcedure:
                     # the previous version does not know this slot
                     self.supervisor_resources.tables.process_table.release_row(slot.row)
             state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
-            exec_with_state(program, state, self.supervisor_resources.systemd_notifier.environment)
+            self._exec(program, state)
         except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 

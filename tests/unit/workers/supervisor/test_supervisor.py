@@ -94,6 +94,19 @@ def test_pending_restart_does_not_starve_watchdog(world):
     assert len(watchdog_times) == 2
 
 
+def test_child_that_starts_slowly_does_not_starve_watchdog(world):
+    watchdog_times: list[float] = []
+    world.property.systemd_notifier.watchdog_ping_interval_s = 1.5
+    world.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(world.machine.clock)
+
+    def kill() -> None:
+        (slot,) = (slot for slot in world.supervisor.child_process_slots if slot.row == FIRST_ROW)
+        world.machine.end(slot.pid, None, signal.SIGKILL)
+
+    assert world.run(kill, *[world.silent(2.0, FIRST_ROW)] * 4) == 0
+    assert len(watchdog_times) == 4
+
+
 def test_worker_killed_after_drain_is_not_replaced_and_stop_is_clean(system):
     """A worker whose replacement had not been forked yet is not replaced either."""
 
