@@ -69,12 +69,18 @@ def diagnose_branch(branch: Branch, rejected_by: bytes) -> bytes:
         return _CAUSE_BY_BRANCH_STATUS[status]
     if branch.has_provisional_response or not status:  # without a status, the policy has stopped waiting
         return causes.NO_ANSWER
-    has_address = branch.address_without_dns_lookup or branch.resolved_addresses or branch.destination
-    if not has_address and not target.received and _has_host_name(target.next_hop or target.uri):
+    if has_unresolved_host(branch):
         return causes.DNS_FAILURE
     if target.methods:
         return causes.PHONE_TIMEOUT
     return causes.NO_RESPONSE if status == 408 else causes.UNREACHABLE
+
+
+def has_unresolved_host(branch: Branch) -> bool:
+    """Return True if a branch's next hop is a host name for which it has no address."""
+    has_address = branch.address_without_dns_lookup or branch.resolved_addresses or branch.destination
+    target = branch.target
+    return not has_address and not target.received and _has_host_name(target.next_hop or target.uri)
 
 
 def _is_foreign(forwarding: ForwardingState) -> bool:

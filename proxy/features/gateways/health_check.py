@@ -86,6 +86,8 @@ class _GatewayProbe(TimerOwner):
             self.send_options_ping(gateway, request.addresses, address_index + 1)
             return
         self.is_done = True
+        if status == STATUS_UNAVAILABLE and request.addresses and request.client_transaction is None:
+            return  # this node could not send it, as at the transaction limit
         dialogs = self.worker.dialog_tracker
         if (
             not is_alive

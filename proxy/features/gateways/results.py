@@ -1,11 +1,17 @@
-"""Updates a gateway's health and call statistics from the result of each request."""
+"""Updates a gateway's health and call statistics from the result of each request.
+
+Only a request that has left this node counts. One that failed before, as at the media relay or at the transaction
+limit, says nothing about the gateway. A gateway without a usable address is marked down, but is charged with no call.
+"""
 
 from __future__ import annotations
 
 import cython
 
+from proxy.constants import UDP
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
+from proxy.core.diagnosis import has_unresolved_host
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_challenge_meant_for_caller
 from proxy.features.gateways.gateway_sets import Gateways
@@ -36,6 +42,9 @@ def record_gateway_result(
     worker, table = request.worker, gateways.state_table
     row, status, response = gateway.state_table_row, branch.status, branch.response
     now_ms, wall_ms = cython.cast(cython.longlong, worker.now * 1_000), worker.wall_ms
+    if response is None and status >= 300 and not _has_left(branch):
+        _record_unsent_request(worker, table, gateway, branch)
+        return
     will_be_retried = False
     # With a `username`, a challenge means that the gateway has rejected our credentials.
     if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
@@ -55,7 +64,8 @@ def record_gateway_result(
         return  # the caller cancelled before the timeout
     else:
         table.increment_counter(row, RESPONSE_TIMEOUTS_COUNTER)
-        has_changed = record_gateway_failure(table, row, _no_response_reason(branch), wall_ms)
+        reason = REASON_UNREACHABLE if status == STATUS_UNAVAILABLE else REASON_NO_RESPONSE
+        has_changed = record_gateway_failure(table, row, reason, wall_ms)
     if response is not None and status == STATUS_UNAVAILABLE:
         for value in response.named(b"Retry-After"):
             suspend_gateway(table, row, parse_retry_after(value), wall_ms)
@@ -77,15 +87,24 @@ def _count_gateway_call(table: GatewayTable, row: int, branch: Branch, started_a
         table.increment_counter(row, POST_DIAL_DELAY_MS_COUNTER, delay_ms)
 
 
-def _no_response_reason(branch: Branch) -> bytes:
-    """Return the failure reason for a branch that got no response from its gateway."""
-    if branch.status != STATUS_UNAVAILABLE:
-        return REASON_NO_RESPONSE
-    return (
-        REASON_UNREACHABLE
-        if branch.address_without_dns_lookup is not None or branch.resolved_addresses
-        else REASON_GATEWAY_HAS_NO_ADDRESS
-    )
+def _has_left(branch: Branch) -> bool:
+    """Return True if a branch without a final response was sent. For TCP and TLS, a connection attempt counts."""
+    if branch.destination is None:
+        return False
+    is_send_error = branch.failure_status == STATUS_UNAVAILABLE and not branch.failure_response
+    return branch.has_provisional_response or branch.destination.transport != UDP or not is_send_error
+
+
+def _record_unsent_request(worker: WorkerContext, table: GatewayTable, gateway: Gateway, branch: Branch) -> None:
+    """Count a failed health check if the gateway's own address is the reason why nothing was sent."""
+    if branch.destination is not None:
+        reason = REASON_UNREACHABLE
+    elif branch.status == STATUS_UNAVAILABLE and has_unresolved_host(branch):
+        reason = REASON_GATEWAY_HAS_NO_ADDRESS
+    else:
+        return
+    if record_gateway_failure(table, gateway.state_table_row, reason, worker.wall_ms):
+        log_gateway_state(worker, gateway)
 
 
 def log_gateway_state(worker: WorkerContext, gateway: Gateway) -> None:
