@@ -41,6 +41,7 @@ from workers.runtime.gateways import (
     unique_gateway_entries,
 )
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
+from workers.runtime.media_relays import MediaRelaySets, build_media_relay_sets
 from workers.runtime.recurrence import RoutingScheduleEvaluator
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
@@ -104,6 +105,10 @@ class GatewayHealthMonitor:
             )
         if self._this_node_sends_pings:
             self._send_due_pings(now)
+
+    def list_media_relays(self) -> MediaRelaySets:
+        """Return the media relays, which are loaded with the gateways."""
+        return build_media_relay_sets(self._process_context.config.media, self._gateway_definitions.data_from_database)
 
     def list_gateway_names(self) -> list[bytes]:
         """Return the names of the configured gateways."""

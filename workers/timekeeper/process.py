@@ -41,6 +41,7 @@ from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
 from workers.timekeeper.load import SOCKET_QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
 from workers.timekeeper.media_watch import MEDIA_WATCH_INTERVAL_MS
+from workers.timekeeper.relay_probe import MediaRelayProbe
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
@@ -67,6 +68,7 @@ def run(process_context: ChildProcessContext) -> int:
     gateways = GatewayHealthMonitor(process_context, history)
     gateway_quality = GatewayQualitySampler(process_context, history.gateway_durations_ms, gateways.list_gateway_names)
     cdr_probe = CdrFileHealthCheck(process_context)
+    relay_probe = MediaRelayProbe(process_context)
     load_sampler = SystemLoadSampler(process_context)
     cpu_sampler = ProcessCpuSampler(process_context)
     next_tick_at = time.monotonic() + TICK_INTERVAL_S
@@ -86,6 +88,7 @@ def run(process_context: ChildProcessContext) -> int:
             dialogs.tick(now, wall_ms)
             gateway_quality.tick(wall_ms)
             cdr_probe.tick(now)
+            relay_probe.tick(gateways.list_media_relays())
         has_gateways = process_context.config.gateways or process_context.tables.gateways.db_gateway_list_version
         is_table_growing = sweeper.compact_growing_tables(now)
         if (
@@ -100,6 +103,7 @@ def run(process_context: ChildProcessContext) -> int:
         return min(wait_ms, MEDIA_WATCH_INTERVAL_MS) if watches_media else wait_ms
 
     exit_code = run_periodic_loop(process_context, tick)
+    relay_probe.close()
     gateway_quality.sample(int(time.time() * 1_000))
     return exit_code
 
