@@ -66,6 +66,8 @@ def _roll_back_upgrade(reason: str) -> None:
 
 
 def _exit_with_error(*messages: str, status: int = ExitStatus.FAILED) -> None:
+    from workers.system.journal import ERROR_PREFIX, is_journal
+
     for message in messages:
-        print(message, file=sys.stderr)
+        print(ERROR_PREFIX * is_journal(2) + message, file=sys.stderr)
     raise SystemExit(status)

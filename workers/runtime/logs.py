@@ -25,6 +25,7 @@ import orjson
 from proxy.shm.history import HistoryEvent
 from proxy.shm.inbox import InterProcessQueue
 from workers.runtime.log_levels import SharedLogLevels, log_level_threshold
+from workers.system.journal import add_priorities, is_journal
 from workers.system.terminal_json import terminal_safe_json
 
 MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this size is atomic
@@ -296,6 +297,7 @@ class LogSink:
         self.dropped_line_count = 0
         self._file = file
         self._fd = _open_stderr() if file is None else _open_file(file)
+        self._is_journal = is_journal(self._fd)
         if stat.S_ISSOCK(os.fstat(self._fd).st_mode):
             self._socket = socket.socket(fileno=os.dup(self._fd))
 
@@ -329,7 +331,7 @@ class LogSink:
         if len(self._write_buffer) + len(lines) > MAX_UNWRITTEN_LOG_BYTES:
             self.dropped_line_count += lines.count(b"\n")
             return False
-        self._write_buffer += lines
+        self._write_buffer += add_priorities(lines) if self._is_journal else lines
         self.flush()
         return True
 
