@@ -15,10 +15,12 @@ PROGRAMS = {
     "getent": "exit 2",
     "useradd": 'echo "useradd $*" >>"$LOG"',
     "install": 'for folder; do :; done; mkdir -p "$folder"',  # -d ... DIRECTORY
-    "python3": 'mkdir -p "$3/bin" && printf "#!/bin/sh\\n" >"$3/bin/pip" && chmod +x "$3/bin/pip"',
+    "python3": 'mkdir -p "$3/bin" "$3/share" && printf "#!/bin/sh\\n" >"$3/bin/pip" && chmod +x "$3/bin/pip"'
+    f' && ln -s {CONF}/failover "$3/share/sipherd"',
     # for `sipherd check`, prints what the test has stored in place of the program
     "runuser": 'shift 3; [ "$2" = upgrade ] || exec cat "$1"; echo "$*" >>"$LOG"; exit "${UPGRADE_STATUS-0}"',
     "journalctl": "",
+    "sync": 'echo "sync $* current=$(readlink "${LOG%/*}/opt/sipherd")" >>"$LOG"',
     "systemctl": 'echo "systemctl $*" >>"$LOG"',
 }
 
@@ -104,6 +106,48 @@ def test_upgrade_keeps_version_from_which_a_process_runs(machine):
     assert machine.versions == ["sipherd", "sipherd-1", "sipherd-3", "sipherd-4"]
 
 
+def test_version_is_on_the_disk_before_it_becomes_current(machine):
+    machine.install("1")
+    machine.log.write_text("")
+    machine.install("2")
+    log = machine.log.read_text().replace(str(machine.directory), "")
+    steps = [
+        "--file-system /opt/sipherd-2 current=sipherd-1",
+        "/opt/sipherd-2 current=sipherd-1",
+        "/opt/ current=sipherd-2",
+    ]
+    positions = [log.index(f"sync {step}") for step in steps] + [log.index("sipherd upgrade")]
+    assert positions == sorted(positions)
+
+
+@pytest.mark.parametrize("damaged", ["bin/pip", ".complete"])
+def test_reinstallation_repairs_empty_files(machine, damaged):
+    machine.install("1")
+    (file := machine.directory / "opt/sipherd" / damaged).write_text("")
+    machine.install("1")
+    assert file.read_text()
+
+
+def test_drop_ins_follow_the_package(machine):
+    units = machine.directory / "etc/systemd/system"
+    files = {
+        units / "rtpengine-daemon.service.d/rtp-ports.conf": f"ExecStart={machine.directory}/opt/sipherd/rotate",
+        units / "sipherd.service.wants/sipherd-health.service": "",
+        machine.directory / "etc/keepalived/keepalived.conf": 'file "/run/sipherd-health"',
+    }
+    for file, text in files.items():
+        file.parent.mkdir(parents=True)
+        file.write_text(text)
+    for _ in range(2):
+        machine.install("1")
+        names = sorted(file.name for file in units.rglob("*.conf"))
+        assert names == ["keepalived-restart.conf", "rtp-ports.conf", "rtpengine-restart.conf"]
+        assert machine.run("postrm", "remove", "1").returncode == 0
+        assert not any(units.rglob("rtp-ports.conf")), "its script is gone"
+    assert machine.run("postrm", "purge", "1").returncode == 0
+    assert not any(units.iterdir())
+
+
 def test_install_fails_if_link_path_is_a_directory(machine):
     (machine.directory / "opt/sipherd/bin").mkdir(parents=True)
     refused = machine.run("preinst", "install")
@@ -115,7 +159,7 @@ def test_install_fails_if_link_path_is_a_directory(machine):
 def test_remove_keeps_configuration_and_purge_deletes_it(machine):
     machine.install("1")
     for script in ("prerm", "postrm"):
-        assert machine.run(script, "remove").returncode == 0
+        assert machine.run(script, "remove", "1").returncode == 0
     assert machine.versions == []
     assert (machine.directory / "etc/sipherd/sipherd.toml").exists()
     assert machine.run("postrm", "purge").returncode == 0

@@ -6,7 +6,6 @@ import grp
 import gzip
 import hashlib
 import io
-import os
 import pwd
 import shutil
 import tarfile
@@ -90,15 +89,6 @@ def hash_file(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def sync_to_disk(path: Path) -> None:
-    """Wait until a file or directory would survive a power failure."""
-    fd = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def write_archive(path: Path, manifest: Manifest, files: dict[str, Path]) -> None:
     """Write an archive that only its owner can read. `files` has the members' contents, by their names in it."""
     path.touch(0o600)
@@ -109,7 +99,6 @@ def write_archive(path: Path, manifest: Manifest, files: dict[str, Path]) -> Non
         text, entry = manifest.model_dump_json(indent=1).encode(), tarfile.TarInfo(_MANIFEST_NAME)
         entry.size, entry.mtime = len(text), int(manifest.created_at)
         archive.addfile(entry, io.BytesIO(text))
-    sync_to_disk(path)
 
 
 def unpack_archive(path: Path, directory: Path) -> tuple[Manifest, list[Path]]:

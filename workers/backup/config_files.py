@@ -15,7 +15,7 @@ from workers.settings.host_values import VARIABLE_REFERENCE
 from workers.settings.policy_code import compile_policy
 from workers.settings.secret_values import ENV_PREFIX, FILE_PREFIX
 from workers.settings.sections import Config
-from workers.settings.toml_file import parse_config_toml, read_config_text
+from workers.settings.toml_file import iter_strings, parse_config_toml, read_config_text
 
 _URL_PARAMETER_VALUE: Final = re.compile(r"[?&]\w+=([^&]+)")  # such as a database's CA file
 _QUOTED_FILE_NAME: Final = re.compile(r"""(?<=["'])[\w./-]+\.\w+(?=["'])""")
@@ -25,7 +25,7 @@ def find_config_files(config: Config, extra_files: Iterable[Path], scan: Directo
     """Return the files by the path under which they are restored, which may be relative to the configuration file."""
     directory, script = config.path.parent, config.routing.script
     settings = parse_config_toml(config.path, read_config_text(config.path))
-    names = [text.removeprefix(FILE_PREFIX) for text in _iter_strings(settings)]
+    names = [text.removeprefix(FILE_PREFIX) for text in iter_strings(settings)]
     names += (_name_of(file, directory) for file in scan.find_files(directory))
     for value in (value for url in config.storage.urls for value in _URL_PARAMETER_VALUE.findall(url)):
         names.append(_name_of(Path(unquote(value)), directory))
@@ -47,20 +47,12 @@ def find_config_files(config: Config, extra_files: Iterable[Path], scan: Directo
 
 def list_variables(config: Config) -> list[str]:
     """Return the names of the environment variables that the configuration reads."""
-    texts = _iter_strings(parse_config_toml(config.path, read_config_text(config.path)))
+    texts = iter_strings(parse_config_toml(config.path, read_config_text(config.path)))
     return sorted({found.removeprefix(ENV_PREFIX) for text in texts for found in VARIABLE_REFERENCE.findall(text)})
 
 
 def _name_of(path: Path, directory: Path) -> str:
     return str(path.relative_to(directory) if path.is_relative_to(directory) else path)
-
-
-def _iter_strings(value: object) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _iter_strings(item)
 
 
 def _find_policy_files(script: Path) -> Iterator[str]:

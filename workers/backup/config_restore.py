@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
-from workers.backup.archive import Access, Manifest, Member, hash_file, sync_to_disk
+from workers.backup.archive import Access, Manifest, Member, hash_file
 from workers.backup.databases import SQLITE_SUFFIXES, is_sqlite_database
+from workers.system.durable_files import create_staging_file, install_durably, sync_new_entry
 
 OUTSIDE_DIRECTORY: Final = "NOT restored, because it is outside the configuration's directory; use --all-files"
 _PARENT_ACCESS: Final = Access(mode=0o755)
@@ -23,14 +24,7 @@ def make_directory(path: Path, access: Access) -> None:
         make_directory(path.parent, _PARENT_ACCESS)
         path.mkdir(0o700)
         access.apply(path)
-
-
-def create_staging_file(target: Path) -> Path:
-    """Create and return a private, empty file from which `target` can be installed by a rename."""
-    staged = target.with_name(f".{target.name}.restoring")
-    staged.unlink(missing_ok=True)
-    staged.touch(0o600, exist_ok=False)
-    return staged
+        sync_new_entry(path)
 
 
 class ConfigRestore:
@@ -73,6 +67,5 @@ class ConfigRestore:
                 stale.rename(stale.with_name(f"replaced-{stale.name}"))
         shutil.copyfile(content, staged := create_staging_file(target))
         member.access.apply(staged)
-        sync_to_disk(staged)
-        staged.rename(target)
+        install_durably(staged, target)
         return "restored"

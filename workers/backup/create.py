@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from proxy.errors import SipherdError
-from workers.backup.archive import Access, Manifest, Member, MemberKind, hash_file, sync_to_disk, write_archive
+from workers.backup.archive import Access, Manifest, Member, MemberKind, hash_file, write_archive
 from workers.backup.config_files import find_config_files, list_variables
 from workers.backup.databases import (
     copy_sqlite_database,
@@ -25,13 +25,16 @@ from workers.backup.databases import (
 )
 from workers.backup.directory_scan import RUNTIME_DIR_NOTE, STAGING_PREFIX, DirectoryScan
 from workers.backup.libraries import find_library_directory, pack_libraries
+from workers.backup.service_files import find_service_files
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.settings.file import load_config
 from workers.settings.node_secret import LEGACY_SECRET_FILE
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
+from workers.system.durable_files import install_durably
 from workers.system.rotated_files import list_recent_rotated_files
+from workers.system.systemd_units import SystemdUnits
 from workers.system.version import VERSION
 from workers.tables.runtime_dir import NODE_SECRET_FILE
 
@@ -125,12 +128,11 @@ def create_backup(config_path: Path, archive: Path, extra_files: Iterable[Path] 
         raise SipherdError(f"{config.node.runtime_dir} does not exist, so this node has never run")
     with TemporaryDirectory(prefix=STAGING_PREFIX, dir=archive.parent) as directory:
         snapshot, unfinished = _Snapshot(config, Path(directory)), Path(directory, "archive")
-        snapshot.take(extra_files)
+        snapshot.take([*extra_files, *find_service_files(config, SystemdUnits())])
         if archive.exists() and archive.stat().st_size and any(map(archive.samefile, snapshot.sources)):
             raise SipherdError(f"{archive} is one of the node's own files: choose another name for the archive")
         write_archive(unfinished, snapshot.manifest, snapshot.copies)
-        unfinished.rename(archive)
-    sync_to_disk(archive.parent)
+        install_durably(unfinished, archive)
     files = [f"  {source}" for source in snapshot.sources]
     return [
         f"{archive} holds these files. Keep it private, because of passwords and keys.",

@@ -11,6 +11,7 @@ from workers.backup.archive import is_backup
 from workers.backup.databases import SQLITE_SUFFIXES, is_sqlite_database
 from workers.backup.libraries import find_library_directory
 from workers.settings.sections import Config
+from workers.system.durable_files import STAGING_SUFFIX
 
 STAGING_PREFIX: Final = ".sipherd-backup-"
 RUNTIME_DIR_NOTE: Final = "its other files, such as caches, the history, and what tasks write there"
@@ -44,7 +45,8 @@ class DirectoryScan:
         """Return True for what is temporary, or is saved as a part of something else."""
         if path.name.endswith(SQLITE_SUFFIXES):
             return is_sqlite_database(Path(str(path).rpartition("-")[0]))
-        return path.name.startswith(("__pycache__", STAGING_PREFIX)) or path == find_library_directory(self._config)
+        is_temporary = path.name.startswith(("__pycache__", STAGING_PREFIX)) or path.name.endswith(STAGING_SUFFIX)
+        return is_temporary or path == find_library_directory(self._config)
 
     def _find_obstacle(self, path: Path) -> str:
         """Return why a file or directory is left out, or "" if it is not."""

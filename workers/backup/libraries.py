@@ -6,9 +6,10 @@ import shutil
 from pathlib import Path
 from zipfile import ZipFile
 
-from workers.backup.archive import Access, sync_to_disk
+from workers.backup.archive import Access
 from workers.settings.script_modules import LIBRARY_DIRECTORY_NAME
 from workers.settings.sections import Config
+from workers.system.durable_files import STAGING_SUFFIX, install_durably, sync_to_disk
 
 
 def find_library_directory(config: Config) -> Path:
@@ -28,7 +29,7 @@ def restore_libraries(source: Path, directory: Path, access: Access) -> str:
     """Unpack the file of `pack_libraries` unless `directory` exists, and return what was done."""
     if directory.exists():
         return "KEPT; to restore it, move it away first"
-    staged = directory.with_name(f".{directory.name}.restoring")
+    staged = directory.with_name(f".{directory.name}{STAGING_SUFFIX}")
     shutil.rmtree(staged, ignore_errors=True)
     staged.mkdir(parents=True)
     with ZipFile(source) as bundle:
@@ -37,5 +38,5 @@ def restore_libraries(source: Path, directory: Path, access: Access) -> str:
     access.apply(staged)
     for path in staged.rglob("*"):
         sync_to_disk(path)
-    staged.rename(directory)
+    install_durably(staged, directory)
     return "restored; install the libraries again if the Python version or the CPU type has changed"

@@ -19,11 +19,12 @@ from proxy.dialog.header import format_cdr_dialog_id
 from proxy.errors import SipherdError
 from proxy.shm import table_ids
 from proxy.storage import schema
-from workers.backup.archive import Access, Manifest, Member, sync_to_disk, unpack_archive
+from workers.backup.archive import Access, Manifest, Member, unpack_archive
 from workers.backup.config_files import list_variables
-from workers.backup.config_restore import OUTSIDE_DIRECTORY, ConfigRestore, Report, create_staging_file, make_directory
+from workers.backup.config_restore import OUTSIDE_DIRECTORY, ConfigRestore, Report, make_directory
 from workers.backup.databases import SQLITE_SUFFIXES, describe_other_databases, empty_tables, list_sqlite_files
 from workers.backup.libraries import find_library_directory, restore_libraries
+from workers.backup.service_files import complete_service_files
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, list_table_files, load_table, read_dump
 from workers.cli.cdr_reader import CdrReader
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
@@ -31,7 +32,9 @@ from workers.settings.file import load_config
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
+from workers.system.durable_files import create_staging_file, install_durably, sync_to_disk
 from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
+from workers.system.systemd_units import SystemdUnits
 from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
 from workers.tables.users import DB_QUERY_CACHE_FILE, DIALPLAN_LIST_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE
 
@@ -78,7 +81,7 @@ def restore_backup(
             _StateRestore(config, members, is_first_node, report).run()
         finally:
             os.close(lock)
-    for note in describe_other_databases(config):
+    for note in (*complete_service_files(config, SystemdUnits()), *describe_other_databases(config)):
         report(note)
     if variables := list_variables(config):
         report(f"The server needs these environment variables, which the archive lacks: {', '.join(variables)}.")
@@ -200,12 +203,12 @@ class _StateRestore:
     def _install(self) -> None:
         for cache in [path for pattern in _DATABASE_CACHES for path in self._runtime_dir.glob(pattern)]:
             cache.unlink()
+        sync_to_disk(self._runtime_dir)
         mark = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
         for target, staged in self._staged.items():
             kept = target.with_name(f"replaced-{mark}-{target.name}")
             for suffix in ("", *SQLITE_SUFFIXES):  # an old write-ahead log would corrupt the restored database
                 with suppress(FileNotFoundError):
                     os.rename(f"{target}{suffix}", f"{kept}{suffix}")
-            staged.rename(target)
-            sync_to_disk(target.parent)
+            install_durably(staged, target)
             self._report(f"  {target}: restored" + (f"; the previous file is {kept.name}" if kept.exists() else ""))

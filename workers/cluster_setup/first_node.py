@@ -23,6 +23,7 @@ from workers.settings.sections import Config
 from workers.settings.toml_file import read_config_text
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.system.kernel_sockets import is_local_address
+from workers.system.systemd_units import SystemdUnits
 
 _KEY_FILE: Final = "cluster.key"
 _SECRET_FILE: Final = "node.secret"
@@ -47,7 +48,8 @@ def init_cluster(path: Path, addresses: list[str], virtual_ip: str, keepalived_f
         files.write(directory / NODE_ID_FILE, b"%d\n" % config.node.id)
         files.write(directory / _KEY_FILE, zmq.curve_keypair()[1] + b"\n")
         files.write(path, text.encode())
-        files.write_keepalived_config(load_config(path), keepalived_file)
+        files.write_keepalived_config(config := load_config(path), keepalived_file)
+        files.write_drop_ins(config, SystemdUnits())
     return [
         *files.messages,
         *_find_node_specific_lines(path, text, own_ip),

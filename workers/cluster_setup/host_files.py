@@ -5,21 +5,22 @@ from __future__ import annotations
 import os
 import pwd
 import socket
-import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
+from workers.settings.sandbox import Sandbox
 from workers.settings.sections import Config
+from workers.system.durable_files import create_staging_file, install_durably, sync_new_entry
 from workers.system.kernel_addresses import read_local_addresses
-from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
+from workers.system.pair_services import KEEPALIVED_UNIT, RESTART_DROP_IN_BY_UNIT, RTPENGINE_UNIT, find_shipped_file
+from workers.system.systemd_units import UNIT_DIRECTORY, SystemdUnits
 
 NODE_ID_FILE: Final = "node.id"
-_KEEPALIVED_TEMPLATE_DIRECTORIES: Final = (SOURCE_ROOT_DIRECTORY / "conf/failover", Path(sys.prefix, "share/sipherd"))
 _KEEPALIVED_MARKER: Final = b"sipherd_health"
 
 
@@ -30,8 +31,11 @@ class HostFiles:
         self.messages: list[str] = []
         self._undo, self._owner = undo, owner
 
-    def write(self, path: Path, content: bytes) -> None:
-        """Write a file that the server may read and other users may not. Keep the former one as NAME.old."""
+    def write(self, path: Path, content: bytes, mode: int = 0o640) -> None:
+        """Write a file that the server may read, and by default other users may not. Keep the former one as NAME.old.
+
+        A power failure leaves either the former file or the new one.
+        """
         path = path.resolve()
         if path.exists() and path.read_bytes() == content:
             return
@@ -39,16 +43,17 @@ class HostFiles:
             if not directory.exists():
                 directory.mkdir()
                 directory.chmod(0o755)
-        with tempfile.NamedTemporaryFile(dir=path.parent) as draft:
-            draft.write(content)
-            draft.flush()
-            os.fsync(draft.fileno())
-            os.fchown(draft.fileno(), -1, self._owner[1])
-            os.fchmod(draft.fileno(), 0o640)
-            if has_former := path.exists():
-                self._undo.callback(path.replace(f"{path}.old").replace, path)
-            os.link(draft.name, path)
-        self._undo.callback(path.unlink)
+                sync_new_entry(directory)
+        staged, former = create_staging_file(path), Path(f"{path}.old")
+        self._undo.callback(staged.unlink, missing_ok=True)
+        staged.write_bytes(content)
+        os.chown(staged, -1, self._owner[1])
+        staged.chmod(mode)
+        if has_former := path.exists():
+            former.unlink(missing_ok=True)
+            os.link(path, former)
+        install_durably(staged, path)
+        self._undo.callback(partial(install_durably, former) if has_former else Path.unlink, path)
         self.messages.append(f"Wrote {path}" + f"; the former file is {path.name}.old" * has_former + ".")
 
     def write_keepalived_config(self, config: Config, path: Path) -> None:
@@ -62,6 +67,22 @@ class HostFiles:
         if existing.strip():
             raise SipherdError(f"{path} has other settings: name a new file with --keepalived, and merge the two")
         self.write(path, _build_keepalived_config(addresses[0], config.cluster.bind.host).encode())
+
+    def write_drop_ins(self, config: Config, units: SystemdUnits) -> None:
+        """Have systemd restart keepalived and rtpengine, if it runs the server with this configuration."""
+        if not (units.is_booted and Sandbox(units).runs(config.path)):
+            return
+        is_needed = {
+            KEEPALIVED_UNIT: any(tag.address for tag in config.cluster.tags.values()),
+            RTPENGINE_UNIT: bool(config.media.rtpengine or config.media.table),
+        }
+        count = len(self.messages)
+        for unit, name in RESTART_DROP_IN_BY_UNIT.items():
+            path = units.root / UNIT_DIRECTORY / f"{unit}.d" / name
+            if is_needed[unit] and not path.exists() and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
+                self.write(path, find_shipped_file(name).read_bytes(), 0o644)
+        if len(self.messages) > count and not units.reload():
+            self.messages.append("Run `systemctl daemon-reload`, which has failed here.")
 
 
 @contextmanager
@@ -96,7 +117,7 @@ def _build_keepalived_config(virtual_ip: str, own_ip: str) -> str:
     if not choices:
         raise SipherdError(f"no interface of this host is in the network of {virtual_ip} or {own_ip}")
     interface, prefix = choices[0]
-    template = next(filter(Path.is_dir, _KEEPALIVED_TEMPLATE_DIRECTORIES)) / "keepalived.conf"
+    template = find_shipped_file("keepalived.conf")
     text = template.read_text().replace("/24", f"/{prefix}").replace("10.0.0.10", virtual_ip).replace("eth0", interface)
     # two pairs in one network need different IDs
     return text.replace("virtual_router_id 77", f"virtual_router_id {address.packed[-1] or 255}")

@@ -12,7 +12,7 @@ from pydantic import Base64Bytes, BaseModel, ValidationError
 
 from proxy.errors import SipherdError
 from workers.backup.config_files import find_config_files
-from workers.backup.databases import is_sqlite_database
+from workers.backup.databases import is_sqlite_database, list_sqlite_files
 from workers.backup.directory_scan import DirectoryScan
 from workers.cluster_setup.host_files import NODE_ID_FILE, changing_files, find_server_owner
 from workers.settings.file import load_config
@@ -20,8 +20,10 @@ from workers.settings.host_values import look_up_host
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import read_config_text
+from workers.system.durable_files import sync_new_entry
 from workers.system.kernel_sockets import is_local_address
 from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
+from workers.system.systemd_units import SystemdUnits
 
 
 class _Export(BaseModel):
@@ -67,6 +69,7 @@ def join_cluster(path: Path, data: bytes, node_id: int | None, keepalived_file: 
         files.write_keepalived_config(config, keepalived_file)
         if config.cluster.provisioned:
             _create_tables(config)
+        files.write_drop_ins(config, SystemdUnits())
     return [
         *files.messages,
         f"This is node {node_id}. Start sipherd, sipherd-health and keepalived, or reload sipherd.",
@@ -91,3 +94,5 @@ def _create_tables(config: Config) -> None:
     result = subprocess.run(command, user=user, group=group, cwd=SOURCE_ROOT_DIRECTORY, capture_output=True, text=True)
     if result.returncode:
         raise SipherdError(f"cannot create the database tables: {result.stderr.strip().removeprefix('sipherd: ')}")
+    for database in filter(Path.exists, list_sqlite_files(config)):
+        sync_new_entry(database)

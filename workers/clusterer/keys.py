@@ -8,6 +8,7 @@ from pathlib import Path
 import zmq
 
 from proxy.errors import SipherdError
+from workers.system.durable_files import sync_new_entry
 
 
 def derive_public_key(secret: str) -> str:
@@ -22,6 +23,7 @@ def generate_key_pair(file: Path) -> str:
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         with os.fdopen(fd, "wb") as output:
             output.write(secret_key + b"\n")
+        sync_new_entry(file)
     except OSError as error:
         raise SipherdError(f"{file} cannot be created: {error.strerror}.") from None
     return public_key.decode()

@@ -19,15 +19,15 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
-from proxy.shm.gateway_table import IS_DOWN_FIELD
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import list_health_problems
-from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
 from workers.settings.config_warnings import without_ignored
 from workers.settings.sections import Config
 from workers.system import keepalived
+from workers.system.pair_services import find_service_faults
+from workers.system.systemd_units import SystemdUnits
 from workers.system.version import VERSION
 
 REPORT_INTERVAL_MS: Final = 2_000
@@ -105,6 +105,8 @@ class FailoverReadiness:
         faults = [*self._find_local_faults()]
         if runs_vrrp and not faults and keepalived.is_marked_as_failed():
             faults.append("keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service")
+        uses_relay = bool(config.media.rtpengine or config.media.table)
+        faults += find_service_faults(SystemdUnits(), uses_relay, keepalived.TRACK_FILE.exists())
         return NodeReport(
             version=VERSION,
             python=sys.implementation.cache_tag,
@@ -121,10 +123,6 @@ class FailoverReadiness:
         if storage.get("away"):
             yield "no database is reachable"
         yield from (problem.reason for problem in list_health_problems(storage, tables.periodic_task_runs))
-        relays = iter_media_relays(build_media_relay_sets(config.media, {}))
-        rows = [tables.gateways.find_row(relay.name.encode()) for relay in relays]
-        if rows and not config.media.table and all(x >= 0 and tables.gateways.read_u32(x, IS_DOWN_FIELD) for x in rows):
-            yield "no media relay responds"
 
     def _find_peer_problems(self, cluster: Cluster, link_faults: dict[int, str], now: int) -> Iterator[str]:
         if not cluster.link_by_peer or not cluster.enabled:

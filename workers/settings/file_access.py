@@ -13,19 +13,23 @@ from pathlib import Path
 
 from workers.settings.host_values import is_host_name
 from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT, RELAY_SET_SEPARATOR
+from workers.settings.sandbox import Sandbox
+from workers.settings.secret_values import FILE_PREFIX
 from workers.settings.sections import Config
+from workers.settings.toml_file import iter_strings, parse_config_toml, read_config_text
 from workers.settings.value_types import parse_remote_endpoint
+from workers.system.systemd_units import SystemdUnits
 
 
 def unreadable_file_warnings(config: Config) -> list[str]:
-    """Return a warning for each file that the owner of `runtime_dir` cannot read.
+    """Return a warning for each file that the server could not use, because of its user or of systemd's sandbox."""
+    read_files, written_files, sandbox = _list_read_files(config), _list_written_files(config), Sandbox(SystemdUnits())
+    warnings = [*sandbox.find_warnings(read_files, written_files)] if sandbox.runs(config.path) else []
+    return warnings + _find_permission_warnings(config.node.runtime_dir, read_files, written_files)
 
-    The check is only made when running as root.
-    """
-    directory = config.node.runtime_dir
-    if os.geteuid() != 0 or not directory.exists():
-        return []
-    pairs = [file for pair in config.tls.certificate_pairs for file in (pair.certificate, pair.key) if file]
+
+def _list_read_files(config: Config) -> list[Path]:
+    pairs = [file for pair in config.tls.certificate_pairs for file in (pair.certificate, pair.key)]
     ca_files = (config.tls.client_ca, config.tls.server_ca)
     keys = (
         config.push.apple_key,
@@ -34,15 +38,31 @@ def unreadable_file_warnings(config: Config) -> list[str]:
         config.control.certificate,
         config.control.key,
     )
-    stir_files = config.stir.paths_by_setting.values()
-    paths = [file for file in (*ca_files, *keys, *stir_files) if file]
+    texts = iter_strings(parse_config_toml(config.path, read_config_text(config.path))) if config.path.exists() else ()
+    secrets = [config.path.parent / text.removeprefix(FILE_PREFIX) for text in texts if text.startswith(FILE_PREFIX)]
+    files = (config.path, config.routing.script, *pairs, *ca_files, *keys, *config.stir.paths_by_setting.values())
+    return [*filter(None, files), *filter(os.path.exists, secrets)]
+
+
+def _list_written_files(config: Config) -> list[Path]:
+    urls = config.storage.sql_urls if config.needs_storage_process else ()
+    databases = [Path(url.removeprefix("sqlite:///")) for url in urls if url.startswith("sqlite:///")]
+    return [config.node.runtime_dir, *filter(None, (config.log.file, config.dialog.cdr_file)), *databases]
+
+
+def _find_permission_warnings(runtime_dir: Path, read_files: list[Path], written_files: list[Path]) -> list[str]:
+    """Return a warning for each file that the owner of `runtime_dir` may not use; nothing unless running as root."""
+    if os.geteuid() != 0 or not runtime_dir.exists():
+        return []
     try:
-        user = pwd.getpwuid(directory.stat().st_uid)
+        user = pwd.getpwuid(runtime_dir.stat().st_uid)
     except KeyError:  # a container's user, or a deleted one
         return []
+    existing = [file if file.exists() else file.parent for file in written_files]
     return [
-        f"{file} cannot be read by {user.pw_name}, the owner of {directory}"
-        for file in _files_unreadable_by([config.path, config.routing.script, *pairs, *paths], user)
+        f"{file} cannot be {verb} by {user.pw_name}, the owner of {runtime_dir}"
+        for verb, mode, files in (("read", os.R_OK, read_files), ("written", os.W_OK, filter(Path.exists, existing)))
+        for file in _find_denied_files([*dict.fromkeys(files)], mode, user)
     ]
 
 
@@ -60,8 +80,8 @@ def missing_hold_music_warnings(config: Config) -> Iterator[str]:
             pass  # the media relay may still have permission to read it
 
 
-def _files_unreadable_by(files: list[Path], user: pwd.struct_passwd) -> list[Path]:
-    """Return the files that `user` cannot read. The caller must be root, because the check runs
+def _find_denied_files(files: list[Path], mode: int, user: pwd.struct_passwd) -> list[Path]:
+    """Return the files that `user` may not access in this mode. The caller must be root, because the check runs
     with that user's permissions.
     """
     groups, group = os.getgroups(), os.getegid()
@@ -69,7 +89,7 @@ def _files_unreadable_by(files: list[Path], user: pwd.struct_passwd) -> list[Pat
         os.setgroups(os.getgrouplist(user.pw_name, user.pw_gid))
         os.setegid(user.pw_gid)
         os.seteuid(user.pw_uid)
-        return [file for file in files if not os.access(file, os.R_OK, effective_ids=True)]
+        return [file for file in files if not os.access(file, mode, effective_ids=True)]
     finally:
         os.seteuid(0)
         os.setegid(group)

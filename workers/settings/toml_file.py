@@ -6,6 +6,7 @@ import os
 import re
 import tomllib
 import unicodedata
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -42,6 +43,15 @@ def parse_config_toml(path: Path, text: str) -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError([_format_syntax_error(path, str(error), text)]) from None
+
+
+def iter_strings(value: object) -> Iterator[str]:
+    """Yield all strings in a parsed TOML value."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from iter_strings(item)
 
 
 def runtime_dir(path: Path) -> Path:

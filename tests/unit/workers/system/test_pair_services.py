@@ -1,0 +1,69 @@
+"""What `cluster_status` reports about the services of a pair, and the files that set them up."""
+
+import pytest
+
+from tests.support.workers.child_fixtures import without_root_privileges
+from tests.support.workers.systemd_root import SystemdRoot
+from workers.backup.service_files import complete_service_files, find_service_files
+from workers.cluster_setup.first_node import init_cluster
+from workers.settings.file import load_config
+from workers.system.keepalived import is_marked_as_failed
+from workers.system.pair_services import find_service_faults
+
+SETTINGS = '[listen]\nudp = ["127.0.0.1:5070"]\n[dialog]\nenabled = true\n[media]\nrtpengine = ["127.0.0.1:2223"]\n'
+
+
+@pytest.fixture
+def config(tmp_path):
+    (path := tmp_path / "sipherd.toml").write_text(SETTINGS)
+    init_cluster(path, ["192.0.2.251", "127.0.0.1"], "127.0.0.100", tmp_path / "vrrp")
+    return load_config(path)
+
+
+@pytest.fixture
+def units(tmp_path, config):
+    root = SystemdRoot(tmp_path / "root", config.path)
+    root.enable_now("sipherd", "sipherd-health", "keepalived", "rtpengine-daemon")
+    return root
+
+
+def test_missing_drop_ins_are_reported_until_they_are_written(config, units):
+    assert [text.split()[0] for text in find_service_faults(units, True, True)] == [
+        "keepalived.service",
+        "rtpengine-daemon.service",
+    ]
+    assert len(complete_service_files(config, units)) == 3
+    assert [*find_service_faults(units, True, True)] == complete_service_files(config, units) == []
+    names = [file.name for file in find_service_files(config, units)]
+    assert names == ["keepalived.conf", "keepalived-restart.conf", "rtpengine-restart.conf"]
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "fault"),
+    [
+        ("run/systemd/units/invocation:sipherd-health.service", None, "sipherd-health.service is not running"),
+        ("etc/systemd/system/multi-user.target.wants/keepalived.service", None, "keepalived.service does not start"),
+        ("run/systemd/system/keepalived.service.d/z.conf", "[Service]\n Restart = no\n", "keepalived.service lacks"),
+    ],
+)
+def test_service_that_would_need_an_operator_is_reported(config, units, file, text, fault):
+    complete_service_files(config, units)
+    (units.root / file).unlink() if text is None else units.write(file, text)
+    assert [each[: len(fault)] for each in find_service_faults(units, True, True)] == [fault]
+
+
+def test_other_configuration_and_other_service_manager_are_left_alone(tmp_path, config):
+    units = SystemdRoot(tmp_path / "root")
+    units.enable_now("keepalived")
+    assert [*find_service_faults(units, True, True)] == complete_service_files(config, units) == []
+
+
+@pytest.mark.parametrize(("text", "is_failed"), [("10\n", False), ("0\n", False), ("-254\n", True), ("", True)])
+def test_only_a_known_good_priority_is_healthy(tmp_path, text, is_failed):
+    file = tmp_path / "health"
+    assert not is_marked_as_failed(file), "keepalived does not use the file"
+    file.write_text(text)
+    assert is_marked_as_failed(file) == is_failed
+    file.chmod(0)
+    with without_root_privileges():
+        assert is_marked_as_failed(file)

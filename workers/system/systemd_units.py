@@ -1,0 +1,68 @@
+"""systemd's units, read from their files, because that needs neither a privilege nor D-Bus."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+UNIT_DIRECTORY: Final = "etc/systemd/system"  # the administrator's
+# in order of precedence, as in systemd.unit(5)
+_SEARCH_PATH: Final = (
+    UNIT_DIRECTORY,
+    "run/systemd/system",
+    "usr/local/lib/systemd/system",
+    "usr/lib/systemd/system",
+    "lib/systemd/system",
+)
+_ASSIGNMENT_PATTERN: Final = re.compile(r"(?m)^[ \t]*(\w+)[ \t]*=(.*)")
+
+
+class SystemdUnits:
+    """The units of the system whose root directory is `root`."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self.root = root
+
+    @property
+    def is_booted(self) -> bool:
+        """True if systemd is this system's service manager, as in sd_booted(3)."""
+        return os.path.isdir(self.root / "run/systemd/system")
+
+    def is_running(self, unit: str) -> bool:
+        """Return True if a unit has been started and has not stopped since."""
+        return os.path.lexists(self.root / "run/systemd/units" / f"invocation:{unit}")
+
+    def is_enabled(self, unit: str) -> bool:
+        """Return True if another unit wants this one, so that it starts at boot."""
+        return any(map(os.path.lexists, (each / unit for each in (self.root / UNIT_DIRECTORY).glob("*.wants"))))
+
+    def read_setting(self, unit: str, name: str) -> list[str]:
+        """Return the values that a unit and its drop-ins assign to a setting, since the last empty assignment."""
+        values: list[str] = []
+        for text in self._read_files(unit):
+            for key, value in _ASSIGNMENT_PATTERN.findall(text.replace("\\\n", " ")):
+                if key == name:
+                    values = [*values, value.strip()] if value.strip() else []
+        return values
+
+    def reload(self) -> bool:
+        """Have systemd read its unit files again; return False if that fails."""
+        try:
+            return not subprocess.call(["systemctl", "daemon-reload"])
+        except OSError:
+            return False
+
+    def _read_files(self, unit: str) -> Iterator[str]:
+        """Yield the texts of a unit's file and of its drop-ins, in the order in which systemd applies them."""
+        directories = [self.root / name for name in _SEARCH_PATH]
+        main_files = [each / unit for each in directories if os.path.exists(each / unit)]
+        drop_ins = {file.name: file for each in reversed(directories) for file in (each / f"{unit}.d").glob("*.conf")}
+        for file in (*main_files[:1], *map(drop_ins.__getitem__, sorted(drop_ins))):
+            try:
+                yield file.read_text(errors="replace")
+            except OSError:
+                continue
