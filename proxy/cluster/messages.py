@@ -173,6 +173,8 @@ class FrameKind(IntEnum):
     HEALTH = 30
     NODE_REPORT = 31
     ANYCAST_CALL_DUE = 32
+    PEER_COMMAND = 50
+    PEER_COMMAND_RESULT = 51
 
 
 class HelloMessage(NamedTuple):
