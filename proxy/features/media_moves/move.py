@@ -21,7 +21,7 @@ from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
-from proxy.features.media.move_state import BOTH_PARTIES, BY_COMMAND, SESSION_LOST, MediaMove
+from proxy.features.media.move_state import BOTH_PARTIES, BY_COMMAND, RELAY_UNREACHABLE, SESSION_LOST, MediaMove
 from proxy.features.media.relays import NgResponse
 from proxy.features.media_moves.conversation import Conversation, leading_key
 from proxy.features.media_moves.offer import NOT_DELIVERED, MoveOffer
@@ -95,7 +95,9 @@ class MoveRun:
             return
         is_decided = self._move.cause == SESSION_LOST or self._move.moved_parties
         has_urgent_turn = self._has_turn and self._move.cause != BY_COMMAND
-        if is_decided or (self._move.cause and (has_urgent_turn or self._worker.wall_ms < self._query_at_ms)):
+        is_verified = has_urgent_turn or self._worker.wall_ms < self._query_at_ms
+        # An unreachable relay may have come back at any time.
+        if is_decided or (is_verified and self._move.cause not in (b"", RELAY_UNREACHABLE)):
             self._attempt_when_ready()
         else:
             self._query_at_ms = self._worker.wall_ms + _QUERY_INTERVAL_MS
@@ -113,18 +115,19 @@ class MoveRun:
             return
         call, session = sessions[index]
         on_response = partial(self._on_query_response, index, call, session.relay_name)
-        if client.is_relay_down(session.relay_name):
-            on_response(None)
-        else:
-            session_id = call_id_at_media_relay(call, session.relay_call_id_suffix)
-            client.send_command(session.relay_name, {"command": "query", "call-id": session_id}, on_response, True)
+        session_id = call_id_at_media_relay(call, session.relay_call_id_suffix)
+        client.liveness.query_session(session.relay_name, session_id, on_response)
 
     def _on_query_response(self, index: int, call: Dialog, relay_name: str, response: NgResponse | None) -> None:
         if not self._reload():
             return
         cause, move = cause_to_move(call, relay_name, response), self._move
+        liveness = self._media.relay_client.liveness
         if not cause:
             self._query(index + 1)
+        elif cause == RELAY_UNREACHABLE and not liveness.has_failed(relay_name):
+            self._query_at_ms = 0
+            self._scheduler.pause(self, _POLL_MS)
         elif all(call.media_relay_state != current.media_relay_state for current in self.conversation.calls):
             self._scheduler.pause(self, _POLL_MS)  # an offer or answer has crossed the query
         elif cause == move.cause:
@@ -132,7 +135,8 @@ class MoveRun:
         else:
             self._worker.counters.add(MEDIA_MOVES_STARTED, 0 if move.cause else len(self.conversation.calls))
             if move.cause in (b"", BY_COMMAND):
-                move.since_ms, move.source = self._since_ms, relay_name.encode()
+                silent_since_ms = self._worker.wall_ms - liveness.silent_for_ms(relay_name)
+                move.since_ms, move.source = min(self._since_ms, silent_since_ms), relay_name.encode()
                 self._has_turn = False
                 self._scheduler.on_relay_failure()
             move.cause, move.retry_at_ms, move.deadline_ms = cause, 0, 0

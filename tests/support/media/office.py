@@ -45,7 +45,9 @@ class Office:
         )
         self._to_server: deque[tuple[Endpoint, bytes]] = deque()
         self._to_relay: deque[tuple[str, bytes]] = deque()
-        self.unreachable_relays: set[str] = set()  # of RELAY_NAMES, which all lead to the one rtpengine
+        # Of RELAY_NAMES, which all lead to the one rtpengine. Their ports are closed, unless they are silent.
+        self.unreachable_relays: set[str] = set()
+        self.is_unreachable_relay_silent = False
         self.expected_warnings: set[str] = set()
         self.ended_calls: dict[bytes, Dialog] = {}  # as the sweep last saw them
         self.anchor_options: dict[str, object] = {}
@@ -153,6 +155,8 @@ class Office:
                 name, command = self._to_relay.popleft()
                 if name not in self.unreachable_relays:
                     self._client.on_datagram(self._ask_relay(command))
+                elif not self.is_unreachable_relay_silent:
+                    self._client.liveness.on_port_closed(name)
             else:
                 phone, data = self._to_server.popleft()
                 sent += self.world.deliver(data, phone.at)
