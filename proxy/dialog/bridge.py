@@ -8,6 +8,7 @@ party of one call then go to the remaining party of the other.
 from __future__ import annotations
 
 from dataclasses import Field, dataclass, fields
+from enum import Enum
 from functools import cache
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
@@ -105,12 +106,35 @@ class Bridge(SerializableDialogData):
         )
 
 
+class TransferRequest(Enum):
+    """A request that a transfer sends, with the field of `TransferState` that stores its CSeq."""
+
+    ASK_TRANSFEREE = "interim_ack_cseq"
+    DIVERT_TRANSFEREE = "moh_reinvite_cseq"
+    CONNECT_TRANSFEREE = "transferee_reinvite_cseq"  # in a consultation call, it asks the target for an offer
+    UPDATE_TARGET = "target_reinvite_cseq"
+    HOLD_TRANSFEROR = "transferor_hold_cseq"
+    ASK_TRANSFEROR = "transferor_reinvite_cseq"
+    OFFER_TO_TRANSFEROR = "transferor_offer_cseq"
+    RECONNECT_TRANSFEREE = "transferee_reconnect_cseq"
+    CONFIRM_TARGET = "target_ack_cseq"
+    CONFIRM_FIRST_PARTY = "first_party_ack_cseq"
+
+
+class TransfereeState(Enum):
+    """Where a transferee's media goes until it is connected to the transfer target."""
+
+    WITH_TRANSFEROR = 1
+    OFFERING = 2  # it has been asked for an offer, which has no answer yet
+    DIVERTED = 3  # to hold, music or the target; if the transfer fails, it must be reconnected
+
+
 @dataclass(slots=True)
 class TransferState(SerializableDialogData):
     """The state of a call transfer in progress, stored with the call in which it was requested."""
 
     step: bytes = b""
-    refer_request: bytes = b""  # the REFER as received, or a synthetic one for a control command
+    refer_request: bytes = b""  # the REFER as received, or the first INVITE of a click-to-dial
     refer_source: bytes = b""  # source of the REFER, as a sockaddr
     refer_listener_id: int = 0
     refer_cseq: int = 0  # CSeq of the REFER
@@ -129,7 +153,7 @@ class TransferState(SerializableDialogData):
     sdp_offered_to_target: bytes = b""  # the transferee's SDP as offered to the transfer target
     # the transferee's changed SDP, sent to the target in a re-INVITE
     transferee_updated_sdp: bytes = b""
-    target_reinvite_cseq: int = 0  # CSeq of that re-INVITE
+    target_reinvite_cseq: int = 0
     needs_transferee_offer: int = 0  # ask the transferee for an SDP offer
     target: bytes = b""  # the transfer target
     replaces_header: bytes = b""  # the target's dialog to replace (Replaces)
@@ -138,36 +162,32 @@ class TransferState(SerializableDialogData):
     is_attended: int = 0  # attended transfer: the call to the target already existed
     target_is_caller: int = 0  # the transferor was the callee of that call
     target_sdp: bytes = b""  # the target's SDP offer or answer
-    target_ack_cseq: int = 0  # CSeq of the ACK to the target
-    transferee_reinvite_cseq: int = 0  # CSeq of the re-INVITE to the transferee
+    target_ack_cseq: int = 0
+    transferee_reinvite_cseq: int = 0
     transferee_sdp: bytes = b""  # the transferee's SDP answer, which is the body of the ACK
     internal_start_attempt_count: int = 0  # number of times started without an external REFER
     control_command: bytes = b""  # the control command that requested the transfer, if no party did
     # the follow-up transfer, when connecting two parties that are in no call
     follow_up_transfer: bytes = b""
     interim_answer_sdp: bytes = b""  # interim SDP answer sent to the transferee in an ACK
-    interim_ack_cseq: int = 0  # CSeq of that ACK; set already before the answer is sent
+    interim_ack_cseq: int = 0
     moh_uri: bytes = b""  # URI of the music on hold source for the transferee
     moh_call_key: bytes = b""  # key of the transferee's music on hold call
-    moh_reinvite_cseq: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
-    # CSeq of the re-INVITE that reconnects the transferor to the transferee
+    moh_reinvite_cseq: int = 0
     transferor_reinvite_cseq: int = 0
-    # CSeq of the re-INVITE that reconnects the transferee to the transferor
     transferee_reconnect_cseq: int = 0
-    # CSeq of the re-INVITE that puts the transferor on hold meanwhile
     transferor_hold_cseq: int = 0
     moh_offer_sdp: bytes = b""  # the SDP offer that connected the transferee to the music
-    session_refresh_cseq: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
     # header line that names the transferee to a consulted target
     connected_identity_header: bytes = b""
     # send `transferee_updated_sdp` to the consulted target instead of asking it for an offer
     sends_offer_to_target: int = 0
     accepted_target_sdp: bytes = b""  # the target's SDP that the transferee has already answered
     sdp_renegotiation_count: int = 0  # times that a party has changed its SDP during this transfer
-    # CSeq of the re-INVITE with an offer to a transferor who rejected one without
     transferor_offer_cseq: int = 0
-    first_party_ack_cseq: int = 0  # click-to-dial: CSeq of the ACK to a first party that got an offer
+    first_party_ack_cseq: int = 0
     refer_to_headers: bytes = b""  # header lines from the Refer-To URI, for the INVITE to the target
+    transferee_name: bytes = b""  # name and URI under which the target sees the transferee, if no REFER says
 
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
         "refer_request": "refer",
@@ -211,7 +231,6 @@ class TransferState(SerializableDialogData):
         "transferee_reconnect_cseq": "returned_as",
         "transferor_hold_cseq": "held_off_as",
         "moh_offer_sdp": "brought",
-        "session_refresh_cseq": "renewed_as",
         "connected_identity_header": "connected_line",
         "sends_offer_to_target": "target_needs_offer",
         "sdp_renegotiation_count": "renegotiations",
@@ -226,6 +245,19 @@ class TransferState(SerializableDialogData):
     def has_transferor_and_transferee(self) -> bool:
         """True if neither the transferor nor the transferee has hung up."""
         return not self.has_transferor_left and not self.is_call_ending
+
+    @property
+    def transferee_state(self) -> TransfereeState:
+        """What this transfer has done to the transferee's session."""
+        if self.interim_ack_cseq and not self.interim_answer_sdp:
+            return TransfereeState.OFFERING
+        is_diverted = self.moh_reinvite_cseq or self.interim_ack_cseq
+        return TransfereeState.DIVERTED if is_diverted else TransfereeState.WITH_TRANSFEROR
+
+    @property
+    def reinvite_cseqs(self) -> list[int]:
+        """The CSeqs of the re-INVITEs that another worker may repeat."""
+        return [getattr(self, request.value) for request in TransferRequest if not request.name.startswith("CONFIRM")]
 
     def has_replaced_consultation_caller(self, consultation_call_key: bytes) -> bool:
         """Return True if this attended transfer has succeeded and the transferor was the caller in
@@ -294,3 +326,5 @@ STEP_REINVITING_TARGET: Final = b"agreeing"  # the target is sent the transferee
 STEP_BRIDGING_CALLS: Final = b"joining"  # both have accepted; the records are being updated
 STEP_CALLS_BRIDGED: Final = b"joined"
 STEP_TRANSFER_FAILED: Final = b"failed"
+# the steps that exchange SDP between the parties
+SDP_RENEGOTIATION_STEPS: Final = (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.bridge import Bridge, CallPartyReference, TransferState
+from proxy.dialog.bridge import SDP_RENEGOTIATION_STEPS, Bridge, CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
@@ -20,6 +20,31 @@ def find_other_dialog_of_bridge(tracker: DialogTracker, dialog: Dialog) -> Dialo
     if partner is None or partner.did != end.dialog_id:
         return None
     return partner if partner.select_sender(end.callee_tag, end.is_caller) else None
+
+
+def find_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:
+    """Return the `CallPartyReference` (dialog key, tag and role) that identifies a transfer's transferee.
+
+    The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
+    is bridged to `dialog`.
+    """
+    bridge = dialog.bridge
+    if (
+        bridge is not None
+        and bridge.bridged_call_reference is not None
+        and bridge.has_caller_left != transfer_state.transferor_is_caller
+    ):
+        return bridge.bridged_call_reference.opposite_party
+    return CallPartyReference(
+        dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
+    )
+
+
+def is_being_transferred(tracker: DialogTracker, dialog: Dialog) -> bool:
+    """Return True if a transfer in the call that is bridged to `dialog` is exchanging SDP with its party."""
+    partner = find_other_dialog_of_bridge(tracker, dialog)
+    transfer = None if partner is None else partner.transfer
+    return transfer is not None and transfer.step in SDP_RENEGOTIATION_STEPS
 
 
 def store_transfer_state(record: Dialog, transfer: TransferState | None) -> None:

@@ -19,6 +19,8 @@ from proxy.sip.uri import parse_uri
 
 MAX_FORWARDS = 70
 _MAX_FORWARDS_LINE = b"Max-Forwards: %d\r\n" % MAX_FORWARDS
+# Without UPDATE, because the party's next peer may not support it; a re-INVITE always works.
+B2BUA_ALLOW_LINE = b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, PRACK, INFO, NOTIFY, REFER, MESSAGE\r\n"
 # Extra headers of a generated request must be complete header lines.
 HEADER_LINES_PATTERN = re.compile(rb"(?:[A-Za-z0-9.!%*_+`'~-]+:[^\r\n\0]*\r\n)+")
 

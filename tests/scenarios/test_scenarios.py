@@ -62,7 +62,7 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
     if flow.world.worker.features.get(CallTracker) is not None:
         assert (
-            not flow.world.bridged_calls.reinvites_for_target_sdp_offer
+            not flow.world.bridged_calls.legs.exchanges
             | flow.world.bridged_calls.uas_for_call_parking.unacked_2xx_responses
         )
     flow.world.layer.outbox.clear()

@@ -14,12 +14,12 @@ from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.proxy_core import ProxyCore
-from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
 from proxy.features.media_moves.relay_choice import is_loopback_relay
 from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings
+from proxy.features.uac.leg import Legs
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from workers.runtime.child import ChildProcessContext
@@ -137,7 +137,7 @@ class MediaRelayListUpdater:
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
         install_media_anchoring(worker, self._media_anchoring_feature)
         self._media_anchoring_feature.allows_handover = process_context.config.media.handover
-        if BridgeManager in worker.features:
+        if Legs in worker.features:
             _enable_moves(process_context, worker, self._media_anchoring_feature)
 
     def _is_on_failed_node(self, relay_address: str) -> bool:
@@ -193,6 +193,6 @@ def _enable_moves(process_context: ChildProcessContext, worker: WorkerContext, m
     config = process_context.config
     workers = process_context.tables.worker_table
     settings = MoveSettings(config.media.move_calls, config.media.move_timeout, config.media.move_rate)
-    scheduler = MoveScheduler(worker.features[BridgeManager], media, settings, lambda: len(workers.serving_slots()))
+    scheduler = MoveScheduler(media, settings, lambda: len(workers.serving_slots()))
     worker.internal_message_handlers[int(InternalMessage.CHECK_MEDIA)] = scheduler.on_check_request
     media.on_move_requested = partial(request_media_check, process_context)

@@ -8,21 +8,30 @@ either worker crashes.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_REQUESTING_SDP_OFFER, CallPartyReference, TransferState
+from proxy.dialog.bridge import (
+    STEP_AWAITING_TARGET_OFFER,
+    STEP_REQUESTING_SDP_OFFER,
+    CallPartyReference,
+    TransferRequest,
+    TransferState,
+)
 from proxy.dialog.bridged import store_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.bridged_media import has_media_relay, sdp_after_relay
-from proxy.features.b2bua.reinvite import Reinvite, noop_sdp_callback
-from proxy.features.b2bua.sdp_origin import keep_rewriting_sdp_origin
+from proxy.features.media.bridged_media import has_media_relay, sdp_after_relay
 from proxy.features.media.profiles import profile_of_sdp
+from proxy.features.media.sdp_origin import keep_rewriting_sdp_origin
 from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
+from proxy.features.uac.change import Change, LegState, Result
+from proxy.features.uac.exchange import ignore_result
+from proxy.features.uac.sdp_path import RelayPath
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
 from proxy.sip.sdp_streams import without_direction
@@ -30,8 +39,6 @@ from proxy.subscriptions.user_calls import normalize_contact
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
-
-_OFFER_WAIT_AS_MULTIPLE_OF_64_T1: Final = 2  # in units of 64*T1
 
 
 def find_consultation_call(
@@ -132,165 +139,101 @@ def ask_transfer_target_for_sdp_offer(
     return True
 
 
-class TransferTargetSdpFetcher(Reinvite):
-    """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the consultation call.
+class Consultation:
+    """The part of an attended transfer in the consultation call: getting the transfer target's SDP.
 
-    It is sent without SDP, to get an offer. If the target rejects that, or offers to stay on hold,
-    a second re-INVITE offers the transferee's SDP, and the transfer continues with the answer.
+    The target is asked for an offer. If it makes none, or offers to stay on hold, it is offered the transferee's SDP,
+    and the transfer continues with the answer.
     """
 
-    def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
-        self.bridged_calls = transfer.bridged_calls
-        end = transfer_state.transferor_endpoint(transfer.dialog_key).opposite_party
-        super().__init__(transfer, end, "transferee_reinvite_cseq", b"", noop_sdp_callback)
-        if transfer_state.sends_offer_to_target:
-            self.cseq_field_in_transfer_state = "target_reinvite_cseq"
-            self.offer = transfer_state.transferee_updated_sdp
-        self.connected_line_header = transfer_state.connected_identity_header
-        self.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
-        layer = transfer.worker.transaction_layer
-        layer.timers.start(transfer.worker.now, _OFFER_WAIT_AS_MULTIPLE_OF_64_T1 * layer.transaction_timeout_s, self, 1)
+    def __init__(self, transfer: Transfer, state: TransferState) -> None:
+        self._transfer, self._bridged_calls, self._state = transfer, transfer.bridged_calls, state
+        self._target = state.transferor_endpoint(transfer.dialog_key).opposite_party
 
-    def send_reinvite(self) -> None:
-        """Send the re-INVITE that gets the transfer target's SDP.
+    def resume(self) -> None:
+        """Take the step that the consultation call's stored state calls for, unless it is in progress."""
+        call = self._bridged_calls.load_dialog(self._state.target_call_key)
+        if self._state.failure_reason or call is None or not call.is_live:
+            self._clean_up()
+        elif self._transfer.leg(self._target).state is LegState.IDLE and self._is_awaited(call):
+            self._ask()
 
-        `on_sdp` is set here, not in `__init__`, to avoid a reference cycle if the request is never
-        sent.
-        """
-        if not self.glare_retries:
-            self.bridged_calls.reinvites_for_target_sdp_offer[self.recipient.dialog_key] = self
-        self.on_sdp = self._on_target_offer
-        super().send_reinvite()
+    def _is_awaited(self, transfer_call: Dialog) -> bool:
+        state = transfer_call.transfer or TransferState()
+        is_same_round = state.sdp_renegotiation_count == self._state.sdp_renegotiation_count
+        return (
+            state.step == STEP_AWAITING_TARGET_OFFER and is_same_round and not state.target_sdp + state.failure_reason
+        )
 
-    def on_timer(self, timer: int, now: float) -> None:
-        """Retry the re-INVITE after glare, or discard this object.
+    def _ask(self, **state_fields: int) -> None:
+        if state_fields and self._transfer.set_transfer_state_fields(**state_fields):
+            self._state = replace(self._state, **state_fields)  # type: ignore[arg-type]
+        offer = self._state.transferee_updated_sdp if self._state.sends_offer_to_target else b""
+        change = Change(offer, partial(self._on_result, offer), headers=self._state.connected_identity_header)
+        request = TransferRequest.UPDATE_TARGET if offer else TransferRequest.CONNECT_TRANSFEREE
+        self._transfer.modify(self._target, request, change)
 
-        `timer` is 0 for the glare retry. Any other value is the cleanup timer, which fires once no
-        more responses can arrive.
-        """
-        if timer == 0:
-            super().on_timer(timer, now)
-        elif self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is self:
-            del self.bridged_calls.reinvites_for_target_sdp_offer[self.recipient.dialog_key]
-
-    def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
-        """Handle the transfer target's final response to the re-INVITE that asked for its SDP, or
-        the lack of a response.
-
-        The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
-        the transfer.
-        """
-        response, self.on_sdp = self.final_response, noop_sdp_callback
-        if self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is not self:
-            if raw_sdp and not self.offer:  # the transfer has been abandoned
-                self.answer_offer(b"", lambda: None)
-        elif self.offer and offer:
-            self._report_to_transfer(offer, b"")
-        elif (self.response_lacks_offer or self._is_target_still_on_hold(raw_sdp)) and self._retry_with_offer():
+    def _on_result(self, own_offer: bytes, result: Result) -> None:
+        party = self._bridged_calls.find_party(self._target)
+        is_on_hold = party is not None and not party.is_local and is_hold_offer(result.sdp)
+        if not own_offer and (result.refuses_to_offer or is_on_hold) and self._retry_with_offer(result.sdp):
             return
-        elif offer:
-            self._report_to_transfer(offer, b"")
-        elif response is None:
-            self._report_to_transfer(b"", b"408 Refused")
-        else:
-            self._report_to_transfer(b"", b"488 No Offer" if response.status < 300 else b"%d Refused" % response.status)
+        failure = b"488 No Offer" if 200 <= result.status < 300 else b"%d Refused" % (result.status or 408)
+        self._report_to_transfer(own_offer, result.relayed_sdp, b"" if result.sdp else failure)
 
-    def _is_target_still_on_hold(self, offer: bytes) -> bool:
-        """Return True if the transfer target's SDP offer shows that it still considers itself on hold."""
-        party = self.bridged_calls.find_party(self.recipient)
-        if party is None or party.is_local:
-            return False
-        return is_hold_offer(offer)
+    def _retry_with_offer(self, target_sdp: bytes) -> bool:
+        """Offer the transferee's SDP. If that is not usable, only take the target off hold, and then ask again.
 
-    def _retry_with_offer(self) -> bool:
-        """Send the transfer target a second re-INVITE, this time with the transferee's SDP as the offer.
-
-        If that SDP is not known or not usable, a target on hold is only taken off hold, and then asked
-        for an offer again. Return False if neither is possible.
+        Return False if neither is possible.
         """
-        dialog, state = self.transfer.load_dialog_and_state()
+        dialog, state = self._transfer.load_dialog_and_state()
         if dialog is None or state is None:
             return False
-        profile = None if has_media_relay(dialog) else profile_of_sdp(self.received_sdp)
+        profile = None if has_media_relay(dialog) else profile_of_sdp(target_sdp)
         if state.transferee_updated_sdp and not (profile and profile.is_encrypted):
-            retry = partial(self._restart, sends_offer_to_target=1)
-        elif self.received_sdp and not state.target_reinvite_cseq:
-            retry = partial(self._take_off_hold, sdp_after_relay(dialog, self.recipient) or self.received_sdp)
+            retry = partial(self._ask, sends_offer_to_target=1)
+        elif target_sdp and not state.target_reinvite_cseq:  # an answer cannot end a hold (RFC 3264 §6.1)
+            sdp = without_direction(self._bridged_calls.hold_sdp(sdp_after_relay(dialog, self._target) or target_sdp))
+            change = Change(sdp, lambda _: self._ask(transferee_reinvite_cseq=0))
+            retry = partial(self._transfer.modify, self._target, TransferRequest.UPDATE_TARGET, change)
         else:
             return False
-        if self.received_sdp:
-            self.answer_offer(b"", retry)
+        if target_sdp:
+            self._transfer.answer(self._target, TransferRequest.CONNECT_TRANSFEREE, b"", retry)
         else:
             retry()
         return True
 
-    def _take_off_hold(self, target_sdp: bytes) -> None:
-        """End the target's hold with an offer of this server, because an answer cannot (RFC 3264 §6.1)."""
-        offer = without_direction(self.bridged_calls.hold_sdp(target_sdp))
-        Reinvite(
-            self.transfer,
-            self.recipient,
-            "target_reinvite_cseq",
-            offer,
-            lambda *_: self._restart(transferee_reinvite_cseq=0),
-        ).send_reinvite()
-
-    def _restart(self, **state_fields: int) -> None:
-        """Change the stored state, and send the re-INVITE that it then calls for."""
-        self.transfer.set_transfer_state_fields(**state_fields)
-        _, state = self.transfer.load_dialog_and_state()
-        if state is not None:
-            TransferTargetSdpFetcher(self.transfer, state).send_reinvite()
-
-    def clean_up_after_failed_transfer(self, transfer_state: TransferState) -> None:
-        """Clean up the consultation call (transferor to transfer target) after the attended transfer has failed.
-
-        If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
-        """
-        self.bridged_calls.reinvites_for_target_sdp_offer.pop(self.recipient.dialog_key, None)
-        dialog = self.transfer.load_dialog()
-        if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
-            hold_sdp = self.bridged_calls.hold_sdp(transfer_state.transferee_updated_sdp)
-            if transfer_state.transferee_sdp:
-                Reinvite(
-                    self.transfer, self.recipient, "transferor_hold_cseq", hold_sdp, noop_sdp_callback
-                ).send_reinvite()
-        elif transfer_state.transferee_sdp:
-            self.cseq = transfer_state.transferee_reinvite_cseq
-            self.answer_offer(transfer_state.transferee_sdp, lambda: None)
-        if dialog is not None:
-            keep_rewriting_sdp_origin(dialog, self.recipient)  # the ACK may still await the 2xx or the media relay
-            dialog.update_or_retry(self.bridged_calls.store_transfer_and_update_timers, None)
-            _release_transfer_target(self.bridged_calls, dialog)
-
-    def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
-        """Report the result of this re-INVITE to the worker that runs the attended transfer.
-
-        `offer` is the transfer target's SDP. `outcome` is the failure status, or empty on success.
-        Both are stored in the dialog record of the call between transferor and transferee, and that
-        call's worker is notified.
-        """
-        _, transfer_state = self.transfer.load_dialog_and_state()
-        transfer_call = (
-            None if transfer_state is None else self.bridged_calls.load_dialog(transfer_state.target_call_key)
-        )
-        if transfer_state is None or transfer_call is None:
-            return
+    def _report_to_transfer(self, own_offer: bytes, target_sdp: bytes, failure: bytes) -> None:
+        """Store the target's SDP, or the failure status, in the call with the transfer, and notify its worker."""
 
         def store_result(record: Dialog) -> bool:
-            stored_state = TransferState.decode(record.transfer_state) if record.transfer_state else TransferState()
-            if (
-                stored_state.step != STEP_AWAITING_TARGET_OFFER
-                or stored_state.sdp_renegotiation_count != self.sdp_renegotiation_count
-            ):
+            state = record.transfer
+            if state is None or not self._is_awaited(record):
                 return False
-            stored_state.sdp_offered_to_target = self.offer
-            stored_state.target_sdp, stored_state.failure_reason = offer, outcome
-            store_transfer_state(record, stored_state)
+            state.sdp_offered_to_target, state.target_sdp, state.failure_reason = own_offer, target_sdp, failure
+            store_transfer_state(record, state)
             return True
 
-        if transfer_call.update(store_result):
-            self.bridged_calls.notify_owning_worker(transfer_state.target_call_key)
+        call = self._bridged_calls.load_dialog(self._state.target_call_key)
+        if call is not None and call.update(store_result):
+            self._bridged_calls.notify_owning_worker(call.key)
+        elif call is not None and call.commit_failed:
+            call.store.queue_commit_retry(partial(self._report_to_transfer, own_offer, target_sdp, failure))
+
+    def _clean_up(self) -> None:
+        """Hold the transfer target after the transfer has failed, and return the call to the transferor."""
+        state, dialog, leg = self._state, self._transfer.load_dialog(), self._transfer.leg(self._target)
+        if dialog is None:
+            return
+        keep_rewriting_sdp_origin(dialog, self._target)
+        if state.sends_offer_to_target and state.transferee_sdp:  # it must stop sending to the transferee
+            sdp = self._bridged_calls.hold_sdp(state.transferee_updated_sdp)
+            leg.modify(Change(sdp, ignore_result, RelayPath(self._transfer.worker)))
+        elif state.transferee_sdp or leg.open_offer:
+            self._transfer.answer(self._target, TransferRequest.CONNECT_TRANSFEREE, state.transferee_sdp, ignore_result)
+        dialog.update_or_retry(self._bridged_calls.store_transfer_and_update_timers, None)
+        _release_transfer_target(self._bridged_calls, dialog)
 
 
 def restore_consultation_call(bridged_calls: BridgedCalls, transfer_state: TransferState, status: bytes) -> None:

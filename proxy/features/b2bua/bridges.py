@@ -13,6 +13,7 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.bridge import (
+    SDP_RENEGOTIATION_STEPS,
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
@@ -23,27 +24,25 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     STEP_TRANSFEREE_NOT_YET_CALLED,
     Bridge,
-    CallPartyReference,
+    TransfereeState,
     TransferState,
 )
-from proxy.dialog.cseq_shift import cseq_before_forwarding, last_sent_cseq
+from proxy.dialog.cseq_shift import cseq_before_forwarding
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import build_from_and_to_headers
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timer_negotiation import leave_refreshes_to_parties, store_sent_sdp
 from proxy.dialog.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
-from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
+from proxy.dialog.view import Party
+from proxy.features.b2bua.attended_transfer import Consultation
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.bridged_media import BridgedLegs, copy_message_with_header_values
 from proxy.features.b2bua.bridged_pickup import answer_ringing_call, retrieve_picked_up_call
-from proxy.features.b2bua.leg_sdp import TransferableLegs
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
-from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, update_dialog_from_reinvite_2xx
-from proxy.features.b2bua.sdp_origin import has_stored_sdp_origins
 from proxy.features.b2bua.suspend import suspend_transfer
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
@@ -52,13 +51,16 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.cseq import translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.bridged_media import copy_message_with_header_values, find_transferable_legs
 from proxy.features.media.hooks import install_media_anchoring
+from proxy.features.media.leg_sdp import TransferableLegs
+from proxy.features.media.sdp_origin import has_stored_sdp_origins
 from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
-from proxy.features.topology_hiding.session_timers import leave_refreshes_to_parties, store_sent_sdp
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
-from proxy.features.uac.dialog_client import ResponseHandler, via_branch_hash_input
 from proxy.features.uac.dialog_requests import InDialogSender
+from proxy.features.uac.hooks import CallObserver, CallObservers
+from proxy.features.uac.leg import Legs
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
@@ -72,12 +74,10 @@ _MAX_REASON_HEADER_BYTES: Final = 512
 SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
 _METHODS_GIVEN_200_IF_NO_OTHER_PARTY: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
 _CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
-# steps that exchange SDP between the parties
-_SDP_RENEGOTIATION_STEPS: Final = (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
 ResumeTransferCallback = Callable[[Dialog, TransferState], None]
 
 
-class BridgeManager(BridgedCalls):
+class BridgeManager(BridgedCalls, CallObserver):
     """One worker's handler of the SIP messages in calls that are transferred, in transfer or parked.
 
     `resume_transfer_callback` restarts a transfer from the state stored in its dialog record.
@@ -128,9 +128,8 @@ class BridgeManager(BridgedCalls):
         partner = self.find_dialog_bridged_to(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
-                transfer_state.step in (STEP_REQUESTING_SDP_OFFER, *_SDP_RENEGOTIATION_STEPS)
-                or transfer_state.moh_reinvite_cseq > 0
-                or transfer_state.interim_ack_cseq > 0
+                transfer_state.step in (STEP_REQUESTING_SDP_OFFER, *SDP_RENEGOTIATION_STEPS)
+                or transfer_state.transferee_state is not TransfereeState.WITH_TRANSFEROR
             )
             transfers = list(self.transfers.values())
             if method in SESSION_UPDATE_METHODS and any(
@@ -179,7 +178,7 @@ class BridgeManager(BridgedCalls):
         if transfer_state is not None and transfer_state.step in (
             STEP_CALLING_TARGET,
             STEP_AWAITING_TARGET_OFFER,
-            *_SDP_RENEGOTIATION_STEPS,
+            *SDP_RENEGOTIATION_STEPS,
         ):
             is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
             if is_transferor and not transfer_state.cancels_on_transferor_hangup:
@@ -305,21 +304,9 @@ class BridgeManager(BridgedCalls):
         return message
 
     def find_call_legs(self, dialog: Dialog, may_be_transferred: bool) -> TransferableLegs | None:
-        """Return the legs of an in-dialog request; None unless the call has been or may be transferred or parked.
-
-        `dialog` is the dialog in which the request arrived, or the bridged dialog that
-        `find_dialog_bridged_to` returned for it.
-        """
-        if not (may_be_transferred or dialog.has_bridge_state() or has_stored_sdp_origins(dialog)):
-            return None
-        bridge, partner = (dialog.bridge, self.find_dialog_bridged_to(dialog))
-        if bridge is None or partner is None:
-            return TransferableLegs(self.worker, self.dialog_tracker, dialog, (dialog, dialog))
-        sender, receiver = dialog, partner
-        if bool(bridge.has_caller_left) == dialog.from_caller:
-            partner.from_caller = not partner.from_caller
-            sender, receiver = partner, dialog
-        return BridgedLegs(self.worker, self.dialog_tracker, dialog, (sender, receiver))
+        """Return the legs of an in-dialog request; None unless the call has been or may be transferred or parked."""
+        is_tracked = may_be_transferred or dialog.has_bridge_state() or has_stored_sdp_origins(dialog)
+        return find_transferable_legs(self.worker, dialog) if is_tracked else None
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, nat_address: bytes) -> None:
         """Store the new Contact of a party that has sent a re-INVITE or UPDATE in a bridged call.
@@ -336,32 +323,31 @@ class BridgeManager(BridgedCalls):
     def on_session_updated(self, dialog: Dialog, request: Message, response: Message) -> None:
         """Note what a relayed request and its 2xx have changed: the refresher, and the SDP of bridged parties."""
         partner = self.find_dialog_bridged_to(dialog)
-        leave_refreshes_to_parties(self.worker, [dialog] if partner is None else [dialog, partner], request, response)
+        leave_refreshes_to_parties([dialog] if partner is None else [dialog, partner], request, response)
         if partner is not None:
             store_sent_sdp(dialog.recipient(), extract_sdp(request))
             store_sent_sdp(partner.recipient(), extract_sdp(response))
 
-    def is_being_transferred(self, key: bytes) -> bool:
-        """Return True if the dialog `key` is bridged to another dialog in which a transfer is
-        currently renegotiating SDP.
-
-        A transfer that was requested in the dialog `key` itself does not count.
-        """
-        dialog = self.load_dialog(key)
-        partner = None if dialog is None else self.find_dialog_bridged_to(dialog)
-        transfer_state = None if partner is None else partner.transfer
-        return transfer_state is not None and transfer_state.step in _SDP_RENEGOTIATION_STEPS
-
     # -- server-initiated actions -----------------------------------------------------------------
 
-    def make_session_refresh_callback(self, call_party: CallPartyReference) -> ResponseHandler:
-        """Return the callback that handles the response to a keepalive or session refresh
-        (re-INVITE or UPDATE). `call_party` is the party, caller or callee, to which the server
-        sends that request.
-        """
-        return SessionRefreshResponseHandler(self, call_party).on_response
+    def on_local_request(self, callee: Party, method: str, cseq: int, sdp: bytes) -> Message | None:
+        """Pass a request of this server to the built-in UAS."""
+        return self.uas_for_call_parking.on_server_generated_request(callee, method, cseq, sdp)
 
-    def continue_transfer_or_parking(self, dialog: Dialog) -> None:
+    def on_media_moved(self, call: Dialog) -> None:
+        """Restart the music of a parked call."""
+        if any(callee.is_local and callee.is_in_call for callee in call.callees):
+            self.uas_for_call_parking.continue_after_local_answer(call)
+
+    def on_party_lost(self, party: Party) -> bool:
+        """Continue a transfer without its transferor."""
+        state = party.dialog.transfer
+        if state is None or bool(state.transferor_is_caller) != party.is_caller or state.cancels_on_transferor_hangup:
+            return False
+        self.get_or_create_transfer(party.dialog.key).on_transferor_hung_up()
+        return True
+
+    def on_step_due(self, dialog: Dialog) -> None:
         """Carry out the next step of the transfer or parking that is stored in a dialog record.
 
         This is needed after a control command or a worker crash, for example.
@@ -374,7 +360,7 @@ class BridgeManager(BridgedCalls):
                 retrieve_or_recall_if_due(self, dialog, parking_state)
             return
         if transfer_state.step == STEP_REQUESTING_SDP_OFFER:
-            self._negotiate_with_target(dialog.key, transfer_state)
+            Consultation(self.get_or_create_transfer(dialog.key), transfer_state).resume()
             return
         has_to_call = self.needs_invite_to_target(transfer_state)
         if (
@@ -403,31 +389,13 @@ class BridgeManager(BridgedCalls):
         if transfer_state.step == STEP_BRIDGING_CALLS:
             transfer.bridge_calls()
         elif transfer_state.step == STEP_CALLS_BRIDGED:
-            offer_request = self.reinvites_for_target_sdp_offer.pop(dialog.key, None)
             transfer.complete_transfer()
-            if offer_request is not None:  # its 2xx may be retransmitted
-                offer_request.ack_request = transfer.ack_request
         elif transfer_state.step == STEP_TRANSFER_FAILED:
             transfer.notify_transferor(transfer_state.failure_reason, transfer.clean_up_after_failure)
         else:
             transfer.fail(
                 self.final_status_of_ended_call(transfer_state.target_call_key) or b"500 Server Internal Error"
             )
-
-    def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
-        """Send the transfer target of an attended transfer a re-INVITE that asks for its SDP.
-
-        `key` identifies the consultation call, between transferor and transfer target. Nothing is
-        sent if this re-INVITE is already in progress. If the transfer has failed, the consultation
-        call is cleaned up instead.
-        """
-        reinvite = self.reinvites_for_target_sdp_offer.get(key)
-        if transfer_state.failure_reason:
-            (
-                reinvite or TransferTargetSdpFetcher(self.get_or_create_transfer(key), transfer_state)
-            ).clean_up_after_failed_transfer(transfer_state)
-        elif reinvite is None or reinvite.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count:
-            TransferTargetSdpFetcher(self.get_or_create_transfer(key), transfer_state).send_reinvite()
 
     def needs_invite_to_target(self, transfer_state: TransferState) -> bool:
         """Return True if a blind transfer still has to send an INVITE to the transfer target.
@@ -466,11 +434,14 @@ class BridgeManager(BridgedCalls):
             internal = copy_message_with_header_values(internal, {CALL_ID: call_id})
         dialog = self.dialog_tracker.match_dialog(internal)
         bridge = None if dialog is None else dialog.bridge
-        if dialog is not None and bridge is not None and self._is_orphaned_2xx(internal, dialog, bridge):
-            self.send_ack_and_bye_for_unwanted_2xx(dialog.key, internal.to_tag)
-            return True
-        if dialog is not None and bridge is not None and _is_late_2xx(internal, dialog, bridge):
-            self._reject_late_2xx(internal, dialog)
+        if (
+            dialog
+            and bridge
+            and (self._is_orphaned_2xx(internal, dialog, bridge) or _is_late_2xx(internal, dialog, bridge))
+        ):
+            leg = self.legs.leg(dialog.recipient().reference)
+            if not leg.repeat_ack(leg.first_cseq):
+                leg.hang_up(extract_sdp(internal))
             return True
         if (
             bridge is not None
@@ -478,44 +449,7 @@ class BridgeManager(BridgedCalls):
             and self.send_to_owning_worker(bridge.bridged_dialog_key, response.data)
         ):
             return True
-        return dialog is not None and self._ack_orphaned_2xx(internal, dialog)
-
-    def _reject_late_2xx(self, response: Message, dialog: Dialog) -> None:
-        """Send ACK and BYE for the 2xx of a second callee that answered (RFC 3261 §13.2.2.4).
-
-        A retransmission of that 2xx gets only the ACK.
-        """
-        leg = dialog.find_party(response.to_tag)
-        if leg is not None and leg.is_confirmed:
-            self.send_ack_and_bye_for_unwanted_2xx(dialog.key, response.to_tag)
-        else:
-            self.send_ack(CallPartyReference(dialog.key, dialog.did, response.to_tag, False), response.cseq, b"")
-
-    def _ack_orphaned_2xx(self, response: Message, dialog: Dialog) -> bool:
-        """Acknowledge a 2xx to a server-generated re-INVITE whose transaction no longer exists.
-
-        The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
-        session timer and Contact of its 2xx are stored too. Return False for any other response.
-        """
-        hiding_state = read_hiding_state(dialog.sender())
-        cseq = response.cseq + (0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller))
-        is_first = dialog.from_caller and cseq == dialog.invite_cseq
-        method = response.cseq_method
-        if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
-            return False
-        calls = [item for item in (dialog, self.find_dialog_bridged_to(dialog)) if item is not None]
-        transfer_states = [item.transfer for item in calls if item.is_live]
-        if method == "INVITE" and any(
-            transfer_state is not None and transfer_state.step != STEP_CALLS_BRIDGED
-            for transfer_state in transfer_states
-        ):
-            return False
-        party = dialog.recipient()
-        end, last_seed = party.reference, via_branch_hash_input(party, method, last_sent_cseq(party))
-        # otherwise it is late or forged
-        if response.branch == self.worker.branch_and_route_signer.via_branch_for_own_request(last_seed):
-            update_dialog_from_reinvite_2xx(self, end, response)
-        return method == "UPDATE" or self.send_ack(end, cseq, b"") is not None
+        return dialog is not None and self.legs.on_stray_response(internal, dialog)
 
     def _is_orphaned_2xx(self, response: Message, dialog: Dialog, bridge: Bridge) -> bool:
         """Return True for a 2xx to an INVITE that the server sent for a transfer that is now over.
@@ -545,9 +479,10 @@ class BridgeManager(BridgedCalls):
 
     def on_call_ended(self, dialog: Dialog, reason: EndReason) -> None:
         """After the server ended a call, cancel its transfer and end its other leg."""
-        self.get_or_create_transfer(dialog.key).cancel()
-        self._complete_interrupted_transfer(dialog)
-        self.end_other_leg(dialog, reason)
+        if dialog.bridge_state or dialog.transfer_state:
+            self.get_or_create_transfer(dialog.key).cancel()
+            self._complete_interrupted_transfer(dialog)
+            self.end_other_leg(dialog, reason)
 
     def _complete_interrupted_transfer(self, dialog: Dialog) -> None:
         """Send the final NOTIFY and BYE to the transferor if a worker crashed right after bridging.
@@ -556,7 +491,7 @@ class BridgeManager(BridgedCalls):
         """
         state = dialog.transfer
         if state and state.step == STEP_CALLS_BRIDGED and dialog.key not in self.transfers:
-            self.continue_transfer_or_parking(dialog)
+            self.on_step_due(dialog)
 
 
 def _should_call_transferor_back_after_bye(dialog: Dialog, transfer_state: TransferState) -> bool:
@@ -600,7 +535,10 @@ def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:
 
 def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeManager:
     """Enable transfers and parking on a worker that tracks dialogs."""
-    bridged_calls = worker.features[BridgeManager] = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
+    sender = InDialogSender(worker, tracker)
+    worker.features[Legs] = Legs(sender)
+    bridged_calls = worker.features[BridgeManager] = BridgeManager(worker, tracker, sender)
+    worker.features[CallObservers] = CallObservers([bridged_calls])
     if CallTracker in worker.features:
         worker.features[CallTracker].connect(bridged_calls.in_dialog_sender, bridged_calls)
     install_media_anchoring(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines

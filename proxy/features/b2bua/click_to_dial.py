@@ -19,19 +19,21 @@ from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
 from proxy.dialog.bridge import CallPartyReference, TransferState
 from proxy.dialog.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
-from proxy.dialog.cseq_shift import last_sent_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.transitions import extract_sdp_to_store
-from proxy.features.b2bua.bridged_media import copy_message_with_header_values
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.initial_offer import offer_for_first_party
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
+from proxy.features.media.bridged_media import copy_message_with_header_values
+from proxy.features.uac.change import Outcome, Result
+from proxy.features.uac.leg import Leg
+from proxy.features.uac.sdp_path import RelayPath
+from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.address import parse_address
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
-from proxy.sip.sdp import SDP_CONTENT_TYPE, extract_sdp
+from proxy.sip.sdp import SDP_CONTENT_TYPE
 from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:
@@ -47,17 +49,7 @@ class _ClickToCall(Transfer):
     Once that party has answered, it is connected to the second party by a transfer.
     """
 
-    transfer_to_second_party: Transfer | None = None  # the transfer that calls the second party
     own_offer = b""  # the SDP in the INVITE to the first party
-
-    def on_response(self, response: Message) -> None:
-        """Handle a response to the first party's INVITE."""
-        if response.status >= 300:
-            if self.target_invite_server_request is not None:
-                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(self.target_invite_server_request)
-            self.close()
-        elif response.status >= 200:
-            self.on_2xx(response)
 
     def renew_dialog_ownership(self) -> None:
         """Update the dialog record to show that this worker is still handling the call.
@@ -80,46 +72,28 @@ class _ClickToCall(Transfer):
         else:
             super().on_timer(timer, now)
 
-    def on_2xx(self, response: Message) -> None:
-        """Handle the first party's 2xx: put it on hold until the second party answers."""
-        tag, dialog = response.to_tag, self.load_dialog()
-        if self.target_to_tag:
-            offer_reinvite = (
-                None
-                if self.transfer_to_second_party is None
-                else self.transfer_to_second_party.offerless_reinvite_to_transferee
-            )
-            if tag != self.target_to_tag:
-                self.reject_late_2xx(response, self.target_invite)
-            elif offer_reinvite is not None and offer_reinvite.cseq == response.cseq:
-                offer_reinvite.on_response(response)
-            elif self.ack_request is not None:
-                self.ack_request.send()
-            return
-        self.target_to_tag = tag
-        leg = None if dialog is None else dialog.find_party(tag)
-        if dialog is None or leg is None or not (extract_sdp(response) or self.own_offer):
-            self.ack_request = self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(self.dialog_key, tag)
+    def on_target_result(self, result: Result) -> None:
+        """Put a first party that has answered on hold, until the second party answers."""
+        leg, (_, state) = self.leg(result.callee), self.load_dialog_and_state()
+        offer = result.sdp if len(result.sdp) <= MAX_DIALOG_SDP_BYTES else b""
+        if result.outcome is not Outcome.ACCEPTED:
             self.close()
-            return
-        cseq, offer = last_sent_cseq(leg), extract_sdp_to_store(response)
-        transfer_state = dialog.transfer
-        if self.own_offer or (transfer_state is not None and transfer_state.needs_transferee_offer and offer):
-            self._call_second_party(cseq, b"", offer)
-            return
-        party, answer = (
-            CallPartyReference(self.dialog_key, b"", tag, False),
-            self.bridged_calls.hold_sdp(extract_sdp(response)),
-        )
-        self.bridged_calls.produce_own_sdp(party, "ACK", answer, partial(self._call_second_party, cseq, offer=offer))
+        elif state is None or (party := leg.party) is None or not (result.sdp or self.own_offer):
+            leg.hang_up(result.sdp)
+            self.close()
+        elif self.own_offer or (state.needs_transferee_offer and offer):
+            self._call_second_party(leg, offer, b"")
+        else:
+            answer = self.bridged_calls.hold_sdp(result.sdp)
+            RelayPath(self.worker).to_party(party, "ACK", answer, partial(self._call_second_party, leg, offer))
 
-    def _call_second_party(self, cseq: int, sdp_answer: bytes, offer: bytes) -> None:
+    def _call_second_party(self, first_leg: Leg, offer: bytes, sdp_answer: bytes) -> None:
         """Start calling the second party of a click-to-call, after the first has answered.
 
         The first party's ACK is sent as part of this step. The second party gets the first one's
         SDP `offer`, because many carriers reject an INVITE without SDP.
         """
-        dialog, tag = self.load_dialog(), self.target_to_tag
+        dialog, tag, cseq = self.load_dialog(), first_leg.reference.callee_tag, first_leg.first_cseq
         if dialog is None:
             return
 
@@ -141,12 +115,8 @@ class _ClickToCall(Transfer):
             return True
 
         if dialog.update(begin_transfer):
-            if sdp_answer or self.own_offer:
-                end = CallPartyReference(self.dialog_key, b"", tag, False)
-                self.ack_request = self.bridged_calls.build_ack(end, cseq, sdp_answer)
             self.remove_from_running_transfers()
             self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(self.dialog_key)
-            self.transfer_to_second_party = self.bridged_calls.transfers.get(self.dialog_key)
 
 
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:

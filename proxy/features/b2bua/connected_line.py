@@ -13,18 +13,16 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
-from proxy.sip.message import parse
 
 
-def connected_line_header(tracker: DialogTracker, party: CallPartyReference, refer: bytes = b"") -> bytes:
+def connected_line_header(tracker: DialogTracker, party: CallPartyReference, display: bytes = b"") -> bytes:
     """Return a P-Asserted-Identity header line that names `party`, for display on the phone at the
     other end of the call.
 
     If `party` has been transferred away, the line names the party that has replaced it. The result
     is empty if the call no longer exists.
 
-    `refer` is the REFER that transfers `party`, if any. The REFER's To header may supply the
-    display name.
+    `display` is a name and URI that may supply the display name.
     """
     dialog: Dialog | None = tracker.get_dialog(party.dialog_key)
     if dialog is not None and not dialog.party(party).is_in_call:
@@ -37,8 +35,8 @@ def connected_line_header(tracker: DialogTracker, party: CallPartyReference, ref
         name_addr = ANONYMOUS_FROM
     elif dialog.answered_by_aor and not party.is_caller:
         name_addr = b"<sip:%b>" % dialog.answered_by_aor
-    elif refer:
-        name_addr = transferee_name_addr(parse(refer), dialog, party)
+    elif display:
+        name_addr = transferee_name_addr(display, dialog, party)
     elif party.is_caller:
         name_addr = b"<%b>" % (dialog.mangled_from_uri or dialog.from_uri)
     else:

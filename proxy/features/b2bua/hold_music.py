@@ -20,26 +20,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.client_request import AckRequest
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferRequest, TransferState
 from proxy.dialog.bridged import confirm_leg
-from proxy.dialog.cseq_shift import last_sent_cseq
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import is_hold_offer
-from proxy.features.b2bua.bridged_media import has_media_relay
-from proxy.features.b2bua.leg_sdp import on_message_from_leg
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
-from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
-from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
+from proxy.features.b2bua.stored_transfer import TransferStep
 from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.bridged_media import has_media_relay
 from proxy.features.media.music_on_hold import mute_replaced_party, start_music
-from proxy.sip.message import Message
-from proxy.sip.sdp import extract_sdp
+from proxy.features.uac.change import Change, Outcome, Result
+from proxy.features.uac.exchange import ignore_result
+from proxy.features.uac.sdp_path import DIRECT_PATH
 from proxy.sip.sdp_streams import without_direction
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
-    from proxy.core.request import ServerRequest
     from proxy.features.b2bua.transfer import Transfer
 
 # most phones hold before a transfer, or hang up right after it
@@ -47,126 +43,46 @@ _TRANSFEROR_HOLD_DELAY_S: Final = 1.0
 
 
 class MusicOnHold(TimerOwner):
-    """Music on hold for the transferee while a transfer is in progress.
+    """Music on hold for the transferee while a transfer is in progress."""
 
-    `media_server_dialog_key` is the key of the dialog with the media server, or empty if there is
-    no such dialog.
-    """
-
-    def __init__(
-        self, transfer: Transfer, transferee: CallPartyReference, media_server_dialog_key: bytes = b""
-    ) -> None:
-        self.transfer = transfer
-        self.bridged_calls = transfer.bridged_calls
-        self.worker = transfer.worker
-        self.transferee = transferee
+    def __init__(self, transfer: Transfer, transferee: CallPartyReference) -> None:
+        self.transfer, self.transferee = transfer, transferee
+        self.bridged_calls, self.worker = transfer.bridged_calls, transfer.worker
         # after an earlier transfer, transferor and transferee are in two bridged calls
         self.is_bridged = transferee.dialog_key != transfer.dialog_key
-        self.media_server_dialog_key = media_server_dialog_key
-        self.media_server_invite: ServerRequest | None = None  # the INVITE to the media server
-        self.media_server_tag = b""  # the media server's tag
-        self.media_server_ack: AckRequest | None = None
-        self.is_reinvite_pending = False  # a re-INVITE to the transferee is pending
-        # steps deferred until it completes
-        self.callbacks_after_reinvite: list[Callable[[], None]] = []
         self.transferee_sdp = b""  # the transferee's latest SDP
-        # asks the transferor for an offer after a failure
-        self.transferor_reinvite: Reinvite | None = None
-
-    def defer_if_reinvite_pending(self, callback: Callable[[], None]) -> bool:
-        """Postpone a transfer step while a re-INVITE to the transferee is pending.
-
-        Return True if `callback` was queued to run after that re-INVITE, and False if the step can
-        be taken now.
-        """
-        if self.is_reinvite_pending:
-            self.callbacks_after_reinvite.append(callback)
-        return self.is_reinvite_pending
-
-    def detach_from_media_server(self) -> None:
-        """Stop handling responses from the media server."""
-        self.transferor_reinvite = None
-        if self.media_server_invite is not None:
-            self.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(
-                self.media_server_invite.message.branch, None
-            )
 
     # -- the media server -------------------------------------------------------------------------
 
-    def on_response(self, response: Message) -> None:
-        """Handle a response to the INVITE to the media server."""
-        if response.status >= 300:
-            if self.media_server_invite is not None:
-                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(self.media_server_invite)
+    def on_server_result(self, result: Result) -> None:
+        """Connect the transferee to a media server that has answered, if music is still needed."""
+        leg, (_, state) = self.transfer.leg(self.transferee), self.transfer.load_dialog_and_state()
+        connect = partial(self._connect_media_server, result)
+        if result.outcome is not Outcome.ACCEPTED:
             self.continue_without_music_server()
-        elif response.status >= 200:
-            self._on_media_server_2xx(response)
-
-    def _on_media_server_2xx(self, response: Message) -> None:
-        """Handle a 2xx from the music-on-hold server.
-
-        The first one is connected to the transferee if music is still needed. A 2xx with another To
-        tag gets ACK and BYE.
-        """
-        if response.to_tag == self.media_server_tag:
-            if self.media_server_ack is not None:
-                self.media_server_ack.send()
+        elif state is None or state.step != STEP_CALLING_TARGET or state.interim_answer_sdp or not result.sdp:
+            connect(Result(Outcome.NOT_SENT))
+        elif leg.defer(partial(self.on_server_result, result)):
             return
-        if self.media_server_tag:
-            self._reject_late_2xx(response)
-            return
-        if self.defer_if_reinvite_pending(partial(self._on_media_server_2xx, response)):
-            return
-        self.media_server_tag = response.to_tag
-        _, transfer_state = self.transfer.load_dialog_and_state()
-        raw_sdp, connect = extract_sdp(response), partial(self._connect_media_server, response)
-        if (
-            transfer_state is None
-            or transfer_state.step != STEP_CALLING_TARGET
-            or not raw_sdp
-            or transfer_state.interim_answer_sdp
-            or transfer_state.is_call_ending
-        ):
-            connect(b"", b"")
-        elif self.transfer.offerless_reinvite_to_transferee is not None and transfer_state.interim_ack_cseq:
-            resume = self._pause_transfer_during_reinvite(connect)
-            received_sdp = self.transfer.offerless_reinvite_to_transferee.received_sdp
-            self.transfer.send_ack_with_sdp_answer(raw_sdp, lambda: resume(received_sdp, b""))
+        elif (offer := leg.open_offer) is not None:
+            self.transfer.answer_transferee(result.sdp, partial(connect, offer._replace(relayed_sdp=b"")))
         else:
-            self.send_hold_offer(raw_sdp, connect)
+            self.divert_transferee(result.sdp, connect)
 
-    def _reject_late_2xx(self, response: Message) -> AckRequest | None:
-        """Send ACK and BYE for a media server's unwanted 2xx."""
-        return self.transfer.reject_late_2xx(
-            response, None if self.media_server_invite is None else self.media_server_invite.message
-        )
-
-    def _connect_media_server(self, response: Message, raw_sdp: bytes, sdp_answer: bytes) -> None:
-        """Complete the call to the music-on-hold server with an ACK that has the transferee's SDP answer.
-
-        If the transferee gave no answer, that call is ended instead.
-        """
-        dialog = self.bridged_calls.load_dialog(self.media_server_dialog_key)
-        if dialog is None:
-            return
-        if not raw_sdp:
-            self.media_server_ack = self._reject_late_2xx(response)
+    def _connect_media_server(self, invited: Result, transferee: Result) -> None:
+        """Confirm the call to the media server with the transferee's answer, or end it if there is none."""
+        leg = self.transfer.leg(invited.callee)
+        if not transferee.sdp:
+            leg.hang_up(invited.sdp)
             self.continue_without_music_server()
-            return
-        server = dialog.find_party(self.media_server_tag)
-        if server is not None:
+        elif (server := leg.party) is not None:
+            leg.confirm(transferee.relayed_sdp)
             server.update_or_retry(confirm_leg)
-            end = server.reference
-            on_message_from_leg(self.bridged_calls.dialog_tracker, end, response)
-            self.media_server_ack = self.bridged_calls.send_ack(end, last_sent_cseq(server), sdp_answer)
-            self.transferee_sdp = sdp_answer or raw_sdp
+            self.transferee_sdp = transferee.relayed_sdp or transferee.sdp
             self.worker.transaction_layer.timers.start(self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0)
 
     def continue_without_music_server(self) -> None:
-        """Continue the transfer without the music-on-hold server, whose call has failed.
-
-        The media relay plays its own music instead, if it has any.
-        """
+        """Continue the transfer after the call to the media server has failed, with the relay's music if it has any."""
         if self.transfer.answer_pending_offer_with_hold(self.continue_without_music_server):
             return
         _, transfer_state = self.transfer.load_dialog_and_state()
@@ -181,126 +97,52 @@ class MusicOnHold(TimerOwner):
     def request_transferee_offer(self, on_offer: Callable[[bytes], None]) -> None:
         """Ask the transferee for an offer, then call `on_offer` with it (empty if it has none)."""
 
-        def on_transferee_offer(raw_sdp: bytes, offer: bytes) -> None:
-            _, transfer_state = self.transfer.load_dialog_and_state()
-            if transfer_state is None:
-                return
-            is_new = offer != b"" and not is_new_sdp_usable_without_reinvite(
-                transfer_state.sdp_offered_to_target, offer, offer
-            )
-            self.transfer.set_transfer_state_fields(
-                needs_transferee_offer=int(is_new), interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0
-            )
-            self.transfer.start_offer_timer()
-            on_offer(offer)
+        def on_result(result: Result) -> None:
+            (_, state), offer = self.transfer.load_dialog_and_state(), result.relayed_sdp
+            if state is not None:
+                is_known = not offer or is_new_sdp_usable_without_reinvite(state.sdp_offered_to_target, offer, offer)
+                self.transfer.set_transfer_state_fields(needs_transferee_offer=int(not is_known))
+                self.transfer.start_offer_timer()
+                on_offer(offer)
 
-        self.transfer.request_transferee_offer(self._pause_transfer_during_reinvite(on_transferee_offer))
+        self.transfer.request_transferee_offer(on_result)
 
-    def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
-        """Send the transferee a re-INVITE with the SDP `offer`, which puts the transferee on hold
-        or connects the transferee to the music.
+    def divert_transferee(self, offer: bytes, on_result: Callable[[Result], object]) -> None:
+        """Send the transferee an offer that puts it on hold or connects it to the music."""
 
-        The offer is stored in the transfer state if it is accepted. The callback `on_sdp` gets the
-        result.
-        """
-
-        def store_offer(raw_sdp: bytes, answer: bytes) -> None:
-            if raw_sdp:
+        def store_offer(result: Result) -> None:
+            if result.sdp:
                 self.transfer.set_transfer_state_fields(moh_offer_sdp=offer)
-            on_sdp(raw_sdp, answer)
+            on_result(result)
 
-        self._reinvite_transferee("moh_reinvite_cseq", offer, store_offer)
-
-    def refresh_session(self, transfer_state: TransferState, sdp: bytes) -> None:
-        """Send a session refresh re-INVITE (RFC 4028) to the transferee, unless another re-INVITE is pending."""
-        if not self.is_reinvite_pending:
-            SessionRefreshReinvite(
-                self.transfer,
-                self.transferee,
-                transfer_state,
-                sdp,
-                self._pause_transfer_during_reinvite(noop_sdp_callback),
-            ).send_reinvite()
-
-    def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback, uses_link: bool = True) -> None:
-        """Send the transferee a re-INVITE with the SDP `offer`.
-
-        `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
-        """
-        Reinvite(
-            self.transfer, self.transferee, cseq_field, offer, self._pause_transfer_during_reinvite(on_sdp), uses_link
-        ).send_reinvite()
-
-    def _pause_transfer_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
-        """Mark a re-INVITE to the transferee as pending, so that `defer_if_reinvite_pending`
-        postpones the transfer's next steps.
-
-        Return the callback to run when that re-INVITE has completed. The callback calls `on_sdp`
-        and then runs the postponed steps.
-        """
-
-        def resume(raw_sdp: bytes, answer: bytes) -> None:
-            self.is_reinvite_pending = False
-            on_sdp(raw_sdp, answer)
-            steps, self.callbacks_after_reinvite = self.callbacks_after_reinvite, []
-            for step in steps:
-                step()
-
-        self.is_reinvite_pending = True
-        return resume
+        self.transfer.modify(self.transferee, TransferRequest.DIVERT_TRANSFEREE, Change(offer, store_offer))
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Put the transferor on hold with a re-INVITE, so that its audio does not mix with the music.
+        """Put a transferor that is still waiting on hold, so that its audio does not mix with the music."""
+        dialog, state = self.transfer.load_dialog_and_state()
+        if dialog and state and state.step == STEP_CALLING_TARGET and state.has_transferor_and_transferee:
+            transferor = state.transferor_endpoint(dialog.key)
+            if has_media_relay(dialog) and not self.is_bridged:
+                self.transfer.control_music_on_hold(transferor, mute_replaced_party)
+            else:
+                change = Change(self.bridged_calls.hold_sdp(self.transferee_sdp), ignore_result)
+                self.transfer.modify(transferor, TransferRequest.HOLD_TRANSFEROR, change)
 
-        The timer fires `_TRANSFEROR_HOLD_DELAY_S` seconds after the transferee was connected to the
-        music. Nothing is sent if the transferor or the transferee has hung up, or if the transfer
-        target is no longer being called.
-        """
-        dialog, transfer_state = self.transfer.load_dialog_and_state()
-        if (
-            transfer_state is not None
-            and transfer_state.step == STEP_CALLING_TARGET
-            and transfer_state.has_transferor_and_transferee
-        ):
-            call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
-            if dialog is not None and has_media_relay(dialog) and not self.is_bridged:
-                self.transfer.control_music_on_hold(call_party, mute_replaced_party)
-                return
-            hold_sdp = self.bridged_calls.hold_sdp(self.transferee_sdp)
-            self.transfer.is_hold_reinvite_pending = True
-            Reinvite(
-                self.transfer, call_party, "transferor_hold_cseq", hold_sdp, self._on_transferor_held
-            ).send_reinvite()
-
-    def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
-        """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
-        self.transfer.is_hold_reinvite_pending = False
-
-    def reconnect_transferor(self, transfer_state: TransferState) -> None:
+    def reconnect_transferor(self, state: TransferState) -> None:
         """Reconnect transferee and transferor after the transfer has failed."""
-        call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
-        self.transfer.control_music_on_hold(call_party, partial(mute_replaced_party, is_muted=False))
-        if transfer_state.transferor_offer_cseq and self._offer_sdp_to_transferor():
-            return
-        self.transferor_reinvite = Reinvite(
-            self.transfer, call_party, "transferor_reinvite_cseq", b"", self._on_transferor_offer, self.is_bridged
-        )
-        self.transferor_reinvite.send_reinvite()
+        transferor = state.transferor_endpoint(self.transfer.dialog_key)
+        self.transfer.control_music_on_hold(transferor, partial(mute_replaced_party, is_muted=False))
+        if not state.transferor_offer_cseq or not self._offer_sdp_to_transferor(transferor):
+            change = Change(b"", partial(self._on_transferor_offer, transferor))
+            self.transfer.modify(transferor, TransferRequest.ASK_TRANSFEROR, change, self.is_bridged)
 
-    def _on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
-        """After a failed transfer, pass the transferor's SDP offer on to the transferee.
-
-        This reconnects the two. The call is ended if no SDP can be had from the transferor.
-        """
-        request = self.transferor_reinvite
-        if request is not None and self._repeats_our_hold(offer):
-            request.answer_offer(b"", self._offer_sdp_to_transferor)
-        elif offer:
-            self._reinvite_transferee(
-                "transferee_reconnect_cseq", offer, self._on_transferee_sdp_answer, self.is_bridged
-            )
-        elif request is None or not request.response_lacks_offer or not self._offer_sdp_to_transferor():
-            self.transfer.close(EndReason.UPSTREAM_BYE)
+    def _on_transferor_offer(self, transferor: CallPartyReference, result: Result) -> None:
+        """Pass the transferor's offer on to the transferee, or send it one if it has made no usable offer."""
+        offer_instead = partial(self._offer_sdp_to_transferor, transferor)
+        if self._repeats_our_hold(result.relayed_sdp):
+            self.transfer.answer(transferor, TransferRequest.ASK_TRANSFEROR, b"", offer_instead)
+        elif not result.refuses_to_offer or not offer_instead():
+            self._reconnect_transferee(transferor, result)
 
     def _repeats_our_hold(self, offer: bytes) -> bool:
         """Return True if the transferor's offer only continues this server's hold, and it can get an offer instead."""
@@ -310,46 +152,34 @@ class MusicOnHold(TimerOwner):
             return False
         return is_hold_offer(offer) and reusable_sdp_offer(dialog, self.transferee) != b""
 
-    def _offer_sdp_to_transferor(self) -> bool:
-        """Send the transferor a re-INVITE with the transferee's SDP, after a failed transfer.
-
-        This is the fallback if the transferor was asked for an SDP offer and made none. Return
-        False if the transferee's SDP is not known.
-        """
-        _, transfer_state = self.transfer.load_dialog_and_state()
+    def _offer_sdp_to_transferor(self, transferor: CallPartyReference) -> bool:
+        """Offer the transferee's SDP to the transferor. Return False if it is not known."""
         party = self.bridged_calls.find_party(self.transferee)
-        if transfer_state is None or party is None:
-            return False
-        offer = reusable_sdp_offer(party.dialog, self.transferee)
-        if offer and has_media_relay(party.dialog) and not self.is_bridged:  # it has yet to pass this relay
+        offer = b"" if party is None else reusable_sdp_offer(party.dialog, self.transferee)
+        if party and offer and has_media_relay(party.dialog) and not self.is_bridged:  # it has yet to pass this relay
             offer = without_direction(load_media_session(party.dialog).negotiated_sdp_from(party.tag))
-        if not offer:
-            return False
-        call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
-        self.transferor_reinvite = None
-        Reinvite(
-            self.transfer, call_party, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer, self.is_bridged
-        ).send_reinvite()
-        return True
+        if offer:
+            change = Change(offer, partial(self._reconnect_transferee, transferor))
+            self.transfer.modify(transferor, TransferRequest.OFFER_TO_TRANSFEROR, change, self.is_bridged)
+        return offer != b""
 
-    def _on_transferor_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
-        """Continue reconnecting transferor and transferee after a failed transfer. The transferor
-        made no offer and was sent one instead; its SDP answer now serves as the offer in the
-        re-INVITE to the transferee.
+    def _reconnect_transferee(self, transferor: CallPartyReference, result: Result) -> None:
+        """Offer the transferor's offer or answer to the transferee. The call is ended if there is none."""
+        if result.sdp:
+            offer = result.relayed_sdp if self.is_bridged else result.sdp
+            change = Change(offer, partial(self._on_transferee_reconnected, transferor))
+            self.transfer.modify(self.transferee, TransferRequest.RECONNECT_TRANSFEREE, change, self.is_bridged)
+        else:
+            self.transfer.close(EndReason.UPSTREAM_BYE)
 
-        The call is ended if the transferor gave no answer.
-        """
-        self._on_transferor_offer(raw_sdp, sdp_answer if self.is_bridged else raw_sdp)
-
-    def _on_transferee_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
-        """Finish reconnecting transferor and transferee after a failed transfer.
-
-        The transferee's SDP answer goes into the ACK to the transferor, and the transfer is closed.
-        """
-        request = self.transferor_reinvite
-        if request is not None and self.is_bridged:
-            request.answer_offer(sdp_answer, self.transfer.close)
-            return
-        if request is not None:
-            request.send_ack(sdp_answer or self.bridged_calls.hold_sdp(request.received_sdp))
-        self.transfer.close()
+    def _on_transferee_reconnected(self, transferor: CallPartyReference, result: Result) -> None:
+        """Pass the transferee's answer to a transferor whose offer is open, and close the transfer."""
+        leg, step = self.transfer.leg(transferor), TransferStep(self.transfer, TransferRequest.ASK_TRANSFEROR)
+        if leg.open_offer is None:
+            self.transfer.close()
+        elif self.is_bridged:
+            self.transfer.answer(transferor, TransferRequest.ASK_TRANSFEROR, result.relayed_sdp, self.transfer.close)
+        else:
+            leg.answer(
+                result.relayed_sdp or leg.hold_sdp(None, leg.open_offer.sdp), DIRECT_PATH, step, self.transfer.close
+            )

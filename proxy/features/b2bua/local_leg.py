@@ -18,19 +18,20 @@ from proxy.dialog.bridged import recompute_bridge_flag
 from proxy.dialog.deadlines import is_parked_call_unacked
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
+from proxy.dialog.local_requests import B2BUA_ALLOW_LINE
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
+from proxy.dialog.timer_negotiation import store_sent_sdp
 from proxy.dialog.view import Party
-from proxy.features.b2bua.leg_sdp import session_of
-from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE, wrap_sdp_in_synthetic_request
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
 from proxy.features.media.commands import dialog_caller_tag
+from proxy.features.media.leg_sdp import session_of
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.receiving_leg import CallLegs, produce_sdp
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import find_call_legs
 from proxy.features.topology_hiding.responses import hide_topology_in_response, restore_topology_in_response
-from proxy.features.topology_hiding.session_timers import store_sent_sdp
+from proxy.features.uac.sdp_path import wrap_sdp_in_synthetic_request
 from proxy.limits import causes
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
 
 _METHODS_REJECTED_BY_LOCAL_UAS: Final = ("REFER", "SUBSCRIBE")
 SendResponseCallback = Callable[[Message], None]
-ResponseHandler = Callable[[Message], bool]
 
 
 class CallParkingUas:
@@ -209,28 +209,21 @@ class CallParkingUas:
 
     # -- server-generated requests to the built-in UAS --------------------------------------------
 
-    def on_server_generated_request(
-        self,
-        callee: Party,
-        method: str,
-        cseq: int,
-        body: bytes,
-        on_response: ResponseHandler | None = None,
-    ) -> None:
-        """Handle a server-generated request to the built-in UAS; `on_response` receives the response."""
+    def on_server_generated_request(self, callee: Party, method: str, cseq: int, body: bytes) -> Message | None:
+        """Handle a server-generated request to the built-in UAS, and return the response to an INVITE."""
         dialog = self.bridged_calls.load_dialog(callee.dialog.key)
         parking_state = None if dialog is None else dialog.parking
         if dialog is None or parking_state is None:
-            return
+            return None
         if method == "ACK":
             self.continue_after_local_answer(dialog)
-        elif method == "INVITE" and on_response is not None:
-            message = wrap_sdp_in_synthetic_request(callee, method, cseq, body)
-            on_response(self.build_200(message, body, dialog, 0))
+        elif method == "INVITE":
+            return self.build_200(wrap_sdp_in_synthetic_request(callee, method, cseq, body), body, dialog, 0)
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
                 stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
             release_parking_slot(dialog)
+        return None
 
     def continue_after_local_answer(self, dialog: Dialog) -> None:
         """Start music on hold for a parked caller, or continue the retrieval of a parked call.

@@ -13,19 +13,18 @@ or no SDP is known, the INVITE has no offer and the target makes one (RFC 3261 Â
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferRequest, TransferState
+from proxy.dialog.bridged import find_transferee
 from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.attended_transfer import is_hold_offer
-from proxy.features.b2bua.bridged_media import has_media_relay, move_link, sdp_after_relay
-from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
-from proxy.sip.message import Message
-from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
+from proxy.features.media.bridged_media import has_media_relay, move_link, sdp_after_relay
+from proxy.features.uac.change import Change, Result
+from proxy.features.uac.exchange import ignore_result
+from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
 from proxy.sip.sdp_streams import as_plain_rtp, without_direction
 
 if TYPE_CHECKING:
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 
 _SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
 _RTPMAP_PATTERN: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
-STATUS_REQUEST_PENDING: Final = 491
+NOT_ACCEPTABLE: Final = b"488 Not Acceptable Here"
 # two parties could each change their port in every answer, endlessly
 _MAX_SDP_RENEGOTIATIONS: Final = 4
 
@@ -109,137 +108,38 @@ def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
     return not has_media_address_changed(transfer_state.target_sdp, transfer_state.accepted_target_sdp)
 
 
-class OfferlessReinviteToTransferee(Reinvite):
-    """A re-INVITE without SDP, which makes the transferee send an SDP offer in its 2xx.
+def on_transferee_offer(transfer: Transfer, result: Result) -> None:
+    """Pass on the offer that the transferee was asked for. Without a usable one, offer it the target's SDP instead."""
 
-    The ACK must carry the SDP answer, so it is delayed until the transfer target or the
-    music-on-hold server has supplied one. If neither does, this server generates an answer that
-    puts the transferee on hold.
+    def offer_to_transferee() -> None:
+        transfer.set_transfer_state_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0)
+        transfer.connect_transferee()
 
-    While the ACK is delayed, the stored `TransferState` has an `interim_ack_cseq` but no
-    `interim_answer_sdp`.
-    """
-
-    def __init__(self, transfer: Transfer, transferee: CallPartyReference, on_sdp: SdpCallback) -> None:
-        super().__init__(transfer, transferee, "interim_ack_cseq", b"", on_sdp)
-        self.has_sdp_answer = False
-
-    def send_ack_with_sdp_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
-        """Send the ACK that answers the transferee's SDP offer with `sdp`, and then call `on_done`.
-
-        If `sdp` is empty, the answer puts the transferee on hold. Return False if no offer is
-        waiting for an answer or the call is gone.
-        """
-        party = self.transfer.bridged_calls.find_party(self.recipient)
-        is_rejected = self.final_response is not None and not self.received_sdp
-        if party is None or self.has_sdp_answer or is_rejected:
-            return False
-        self.has_sdp_answer = True
-        self.answer_offer(sdp, on_done)
-        return True
-
-    def send_ack(self, sdp_answer: bytes) -> None:
-        """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
-        if self.transfer.set_transfer_state_fields(interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq):
-            super().send_ack(sdp_answer)
+    if result.sdp and not is_hold_offer(result.relayed_sdp):
+        transfer.pass_sdp_to_target(result.relayed_sdp)
+    elif not result.sdp and not result.refuses_to_offer:
+        transfer.abort_after_target_answered(NOT_ACCEPTABLE)
+    elif not transfer.answer_transferee(b"", offer_to_transferee):
+        offer_to_transferee()
 
 
-def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> None:
-    """Continue a transfer after the transferee was asked for an SDP offer.
-
-    Its offer is passed on to the transfer target. If it makes none, or one that only continues a
-    hold, it is offered the target's SDP instead.
-    """
-    request = transfer.offerless_reinvite_to_transferee
-    if request is None or request.final_response is None or not (offer or request.response_lacks_offer):
-        transfer.abort_after_target_answered(b"488 Not Acceptable Here")
-    elif offer and not is_hold_offer(offer):
-        transfer.pass_sdp_to_target(request.final_response)
-    elif not offer or not request.send_ack_with_sdp_answer(b"", partial(_offer_sdp_to_transferee, transfer)):
-        _offer_sdp_to_transferee(transfer, interim_ack_cseq=0)
+def on_transferee_answer(transfer: Transfer, result: Result) -> None:
+    """Continue a transfer after the transferee was offered the target's SDP."""
+    if result.sdp:
+        transfer.pass_sdp_to_target(result.relayed_sdp)
+    else:
+        transfer.abort_after_target_answered(NOT_ACCEPTABLE if 200 <= result.status < 300 else result.status_line)
 
 
-def _offer_sdp_to_transferee(transfer: Transfer, **values: int) -> None:
-    """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
-    transfer.set_transfer_state_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
-    transfer.retry_transferee_reinvite()
-
-
-class TransfereeReinvite(Reinvite):
-    """The re-INVITE that gives the transferee the transfer target's SDP."""
-
-    def __init__(self, transfer: Transfer, transferee: CallPartyReference, transfer_state: TransferState) -> None:
-        super().__init__(
-            transfer,
-            transferee,
-            "transferee_reinvite_cseq",
-            transfer_state.target_sdp,
-            partial(_on_transferee_hung_up, transfer),
-        )
-        self.connected_line_header = connected_line_header(
-            transfer.bridged_calls.dialog_tracker, transfer_state.target_endpoint
-        )
-
-    def on_final_status(self, status: int) -> None:
-        """Handle the final status of the re-INVITE to the transferee. The transfer continues,
-        fails, or retries later after glare (491).
-        """
-        response = self.final_response
-        if status == STATUS_REQUEST_PENDING:
-            self.transfer.back_off_after_glare()
-        elif response is None:
-            self.transfer.abort_after_target_answered(b"408 Request Timeout")
-        elif response.status < 300 and self.received_sdp:
-            self.transfer.pass_sdp_to_target(response)
-        elif response.status < 300:
-            self.transfer.abort_after_target_answered(b"488 Not Acceptable Here")
-        else:
-            self.transfer.abort_after_target_answered(b"%d %b" % (response.status, response.reason))
-
-
-def _on_transferee_hung_up(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
-    """Fail the transfer with 481 because the transferee has hung up. The SDP arguments are unused;
-    they are there because this function is an `SdpCallback`.
-    """
-    transfer.abort_after_target_answered(b"481 Call/Transaction Does Not Exist")
-
-
-class ReinviteToTransferTarget(Reinvite):
-    """The re-INVITE that sends the transfer target the transferee's changed SDP.
-
-    It is needed if the transferee's answer differs from the SDP that the target was first offered.
-    """
-
-    def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
-        super().__init__(
-            transfer,
-            transfer_state.target_endpoint,
-            "target_reinvite_cseq",
-            transfer_state.transferee_updated_sdp,
-            partial(_on_target_sdp_answer, transfer),
-        )
-
-    def on_final_status(self, status: int) -> None:
-        """Handle the final status of the re-INVITE to the transfer target; after glare (491), retry later."""
-        _, transfer_state = self.transfer.load_dialog_and_state()
-        if transfer_state is None or transfer_state.step != STEP_REINVITING_TARGET:
-            return
-        if status != STATUS_REQUEST_PENDING:
-            super().on_final_status(status)
-        elif not self.transfer.send_ack_with_sdp_answer(transfer_state.target_sdp, self.transfer.back_off_after_glare):
-            self.transfer.back_off_after_glare()
-
-
-def on_transferee_sdp(transfer: Transfer, state: TransferState, target_call: Dialog, message: Message) -> None:
+def on_transferee_sdp(transfer: Transfer, state: TransferState, target_call: Dialog, sdp: bytes) -> None:
     """Bridge the calls if the transferee's new SDP suits what the target has answered; else renegotiate."""
-    sdp = extract_sdp(message)
     is_usable = partial(is_new_sdp_usable_without_reinvite, sdp, state.sdp_offered_to_target, state.target_sdp)
 
     def finish(is_agreed: bool) -> None:
         if is_agreed:
-            transfer.start_bridging(state.target_ack_cseq, b"")
+            transfer.start_bridging()
         else:
-            _update_target_sdp(transfer, sdp)
+            _renegotiate_with_target(transfer, sdp)
 
     if state.needs_transferee_offer or not is_usable(may_move=True):
         finish(False)
@@ -249,60 +149,58 @@ def on_transferee_sdp(transfer: Transfer, state: TransferState, target_call: Dia
         move_link(transfer.worker, target_call, state.target_endpoint, sdp, finish)
 
 
-def _update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
-    """Send the transfer target a re-INVITE because the transferee has changed its SDP.
-
-    In an attended transfer, the target is asked for a new offer instead. The transfer fails after
-    too many such renegotiations.
-    """
-    _, transfer_state = transfer.load_dialog_and_state()
-    if transfer_state is not None and transfer_state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS:
-        transfer.set_transfer_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
-        transfer.abort_after_target_answered(b"488 Not Acceptable Here")
-    elif transfer_state is not None and transfer_state.is_attended:
-        transfer.advance_state_machine(
-            TransferEvent.TARGET_OFFER_NEEDED,
-            target_sdp=b"",
-            sdp_offered_to_target=b"",
-            accepted_target_sdp=transfer_state.target_sdp,
-            transferee_updated_sdp=sdp,
-            sdp_renegotiation_count=transfer_state.sdp_renegotiation_count + 1,
-        )
-        transfer.target_to_tag = b""
+def _renegotiate_with_target(transfer: Transfer, sdp: bytes) -> None:
+    """Offer the transferee's changed SDP to the transfer target, or ask a consulted target for a new offer."""
+    _, state = transfer.load_dialog_and_state()
+    if state is None:
+        return
+    advance = partial(
+        transfer.advance_state_machine,
+        transferee_updated_sdp=sdp,
+        sdp_renegotiation_count=state.sdp_renegotiation_count + 1,
+    )
+    if state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS:
+        transfer.mark_transferee_diverted(state)
+        transfer.abort_after_target_answered(NOT_ACCEPTABLE)
+    elif state.is_attended:
+        event = TransferEvent.TARGET_OFFER_NEEDED
+        advance(event, target_sdp=b"", sdp_offered_to_target=b"", accepted_target_sdp=state.target_sdp)
+        transfer.has_target_sdp = False
         transfer.continue_attended_transfer()
-    elif transfer_state is not None:
-        transfer_state.transferee_updated_sdp = sdp
-        transfer.advance_state_machine(
-            TransferEvent.TRANSFEREE_CHANGED_SDP,
-            transferee_updated_sdp=sdp,
-            target_reinvite_cseq=0,
-            sdp_renegotiation_count=transfer_state.sdp_renegotiation_count + 1,
-        )
-        ReinviteToTransferTarget(transfer, transfer_state).send_reinvite()
+    elif advance(TransferEvent.TRANSFEREE_CHANGED_SDP, target_reinvite_cseq=0):
+        state.transferee_updated_sdp = sdp
+        update_target(transfer, state)
+    else:
+        transfer.repeat_if_unwritten(_renegotiate_with_target, transfer, sdp)
 
 
-def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
-    """Handle the transfer target's SDP answer to the transferee's changed SDP.
+def update_target(transfer: Transfer, state: TransferState) -> None:
+    """Send the transfer target the transferee's changed SDP."""
+    change = Change(state.transferee_updated_sdp, partial(_on_target_answer, transfer))
+    # The transferee's 2xx must not wait that long for its ACK.
+    change.on_postponed = partial(transfer.answer_transferee, state.target_sdp, ignore_result)
+    transfer.modify(state.target_endpoint, TransferRequest.UPDATE_TARGET, change)
 
-    Normally the two calls are now bridged. If the target has changed its media address, the
-    transferee gets another re-INVITE first. The transfer fails if there is no SDP answer.
-    """
-    _, transfer_state = transfer.load_dialog_and_state()
-    if transfer_state is None:
+
+def _on_target_answer(transfer: Transfer, result: Result) -> None:
+    """Bridge the calls. If the target has changed its media address, the transferee gets another re-INVITE first."""
+    dialog, state = transfer.load_dialog_and_state()
+    if dialog is None or state is None or state.step != STEP_REINVITING_TARGET:
         return
-    start_bridging = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
-    if not sdp_answer:
-        transfer.abort_after_target_answered(b"488 Not Acceptable Here")
-    elif transfer.send_ack_with_sdp_answer(sdp_answer, start_bridging):
+    if transfer.leg(find_transferee(dialog, state)).defer(partial(_on_target_answer, transfer, result)):
         return
-    elif has_media_address_changed(sdp_answer, transfer_state.target_sdp):
+    if not result.sdp:
+        transfer.abort_after_target_answered(result.status_line if result.retry_after_s else NOT_ACCEPTABLE)
+    elif transfer.answer_transferee(result.relayed_sdp, transfer.start_bridging):
+        return
+    elif has_media_address_changed(result.relayed_sdp, state.target_sdp):
         transfer.advance_state_machine(
             TransferEvent.TARGET_CHANGED_SDP,
             transferee_reinvite_cseq=0,
             needs_transferee_offer=1,
-            target_sdp=sdp_answer,
-            sdp_offered_to_target=transfer_state.transferee_updated_sdp,
+            target_sdp=result.relayed_sdp,
+            sdp_offered_to_target=state.transferee_updated_sdp,
         )
-        transfer.retry_transferee_reinvite()
+        transfer.connect_transferee()
     else:
-        start_bridging()
+        transfer.start_bridging()

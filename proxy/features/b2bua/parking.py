@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, ParkingState, TransferState
-from proxy.dialog.bridged import store_transfer_state
+from proxy.dialog.bridged import is_being_transferred, store_transfer_state
 from proxy.dialog.deadlines import confirm_dialog_without_ack
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
@@ -24,7 +24,6 @@ from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_O
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.b2bua.bridged_media import has_media_relay
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
@@ -33,6 +32,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import store_caller_id_headers
 from proxy.features.home_nodes.operations import RETRIEVE, relay_to_counting_site
 from proxy.features.media.anchoring import is_media_anchored
+from proxy.features.media.bridged_media import has_media_relay
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
 from proxy.sip.uri import parse_uri, uri_with
 
@@ -202,9 +202,9 @@ def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> boo
         return transfer_state.has_replaced_consultation_caller(dialog.key)
     if bridge is None:
         return False
-    return bridged_calls.is_transfer_active(
-        dialog.key, bridge.transfer_dialog_key
-    ) or bridged_calls.is_being_transferred(dialog.key)
+    return bridged_calls.is_transfer_active(dialog.key, bridge.transfer_dialog_key) or is_being_transferred(
+        bridged_calls.dialog_tracker, dialog
+    )
 
 
 def _parked_party_sdp(bridged_calls: BridgeManager, parked_dialog: Dialog) -> bytes:

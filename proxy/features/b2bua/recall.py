@@ -11,9 +11,12 @@ from typing import Final
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.bridge import TransferState
-from proxy.features.b2bua.refer import build_aor_uri, decode_billed_user, make_server_initiated_transfer
-from proxy.sip.header_ids import TO
-from proxy.sip.message import parse
+from proxy.features.b2bua.refer import (
+    build_aor_uri,
+    decode_billed_user,
+    make_server_initiated_transfer,
+    transferee_display,
+)
 
 _RECALL_AS_TRANSFER_INITIATOR: Final = b"recall"  # recorded instead of the transferor
 
@@ -49,13 +52,12 @@ def build_recall_after_failed_transfer(
     user = decode_billed_user(failed_state.billed_user)
     assert user is not None
     token = signer.via_branch_for_own_request(b"recall " + failed_state.target_call_key)[len(VIA_BRANCH_MAGIC_COOKIE) :]
-    refer_to_header = parse(failed_state.refer_request).header(TO) or b""
     transfer_state = make_server_initiated_transfer(
         failed_state.transferor_endpoint(key),
         build_aor_uri(user),
         token,
         _RECALL_AS_TRANSFER_INITIATOR,
-        refer_to_header,
+        transferee_display(failed_state),
     )
     transfer_state.billed_user, transfer_state.has_transferor_left = failed_state.billed_user, 1
     transfer_state.moh_call_key = failed_state.moh_call_key

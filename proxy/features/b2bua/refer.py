@@ -4,26 +4,32 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.user import User
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.local_requests import B2BUA_ALLOW_LINE
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
-from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE
 from proxy.features.b2bua.refer_to_headers import split_uri_headers
 from proxy.features.caller_id.evidence import bracket_ipv6_host, user_uri
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.redirect.call_forwarding import diversion_value
 from proxy.features.topology_hiding.call_ids import new_call_id_with_same_worker_hash
 from proxy.registrar.domains import Domains
-from proxy.sip.header_ids import REFER_TO, REFERRED_BY
+from proxy.sip.header_ids import REFER_TO, REFERRED_BY, TO
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
-from proxy.sip.message import Message
+from proxy.sip.message import Message, parse
 from proxy.sip.uri import Uri, parse_uri, uri_with
 
 _TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
+# Only for nodes of 1.1, which cannot continue a transfer whose state has no REFER.
+_PLACEHOLDER_REFER: Final = (
+    b"REFER %b SIP/2.0\r\nVia: SIP/2.0/UDP invalid;branch=z9hG4bK%b\r\nFrom: <sip:invalid>;tag=%b\r\n"
+    b"To: %b\r\nCall-ID: %b\r\nCSeq: 1 REFER\r\n\r\n"
+)
 VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
 
 
@@ -171,12 +177,25 @@ def has_refer_sub_false(refer: Message) -> bool:
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def transferee_name_addr(refer: Message, record: Dialog, call_party: CallPartyReference) -> bytes:
-    """Return the transferee's display name and URI as the transferor saw them."""
-    caller = record.mangled_from_uri or record.from_uri
-    uri = caller if call_party.is_caller else record.to_uri
-    display_name = refer.to_addr.display if refer.to_addr.uri == uri else None
-    return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), display_name or None, uri)
+def transferee_display(state: TransferState) -> bytes:
+    """Return the name and URI by which the transferor or the command has called the transferee; may be empty."""
+    return (parse(state.refer_request).header(TO) or b"") if state.refer_source else state.transferee_name
+
+
+def transferee_name_addr(display: bytes, record: Dialog, call_party: CallPartyReference) -> bytes:
+    """Return the transferee's URI, with the display name in `display` if that has the same URI."""
+    uri = (record.mangled_from_uri or record.from_uri) if call_party.is_caller else record.to_uri
+    known = parse_name_addr(display or b"<" + uri + b">")
+    return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), (known.uri == uri and known.display) or None, uri)
+
+
+def transfer_seed(key: bytes, state: TransferState) -> bytes:
+    """Return what identifies the transfer in the call `key`, so that any worker builds the same INVITEs."""
+    if state.refer_source:
+        refer = parse(state.refer_request)
+        return refer.branch + refer.call_id + refer.from_tag
+    token = state.target_call_key.split(b"\0")[1]
+    return VIA_BRANCH_MAGIC_COOKIE + token + key.partition(b"\0")[0] + token
 
 
 def build_target_invite(
@@ -206,40 +225,23 @@ def build_target_invite(
 
 
 def make_server_initiated_transfer(
-    transferor: CallPartyReference, target: bytes, token: bytes, command: bytes, transferee_from_header: bytes = b""
+    transferor: CallPartyReference, target: bytes, token: bytes, command: bytes, transferee_name: bytes = b""
 ) -> TransferState:
-    """Build the state of a transfer that this server starts itself. The state includes a synthetic REFER.
+    """Build the state of a transfer that this server starts itself.
 
     Args:
         transferor: The party that the transfer target replaces.
         target: The URI of the transfer target.
-        token: A unique string for the From tag and the Via branch of the REFER.
-        command: Identifies what has started the transfer; stored as
-            `TransferState.control_command`.
-        transferee_from_header: The name and URI under which the target sees the transferee, if they
-            are to be overridden.
+        token: A unique string, which becomes the From tag of the call to the target.
+        command: What has started the transfer, for the CDR.
+        transferee_name: The name and URI under which the target sees the transferee, if they are to be overridden.
     """
-    call_id = transferor.dialog_key.split(b"\0")[0]
-    lines = [
-        b"REFER %b SIP/2.0" % target,
-        b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
-        b"From: <sip:invalid>;tag=%b" % token,
-        b"To: %b" % (transferee_from_header or b"<sip:invalid>"),
-        b"Call-ID: %b" % call_id,
-        b"CSeq: 1 REFER",
-        b"\r\n",
-    ]
-    transfer_state = TransferState(
-        STEP_CALLING_TARGET,
-        b"\r\n".join(lines),
-        refer_cseq=1,
-        callee_tag=transferor.callee_tag,
-        suppress_notify=1,
-        control_command=command,
-    )
-    transfer_state.transferor_is_caller, transfer_state.target = int(transferor.is_caller), target
-    transfer_state.target_call_key = derive_dialog_key_for_new_call(transferor.dialog_key, token)
-    return transfer_state
+    state = TransferState(STEP_CALLING_TARGET, suppress_notify=1, control_command=command, target=target)
+    state.callee_tag, state.transferor_is_caller = transferor.callee_tag, int(transferor.is_caller)
+    state.target_call_key = derive_dialog_key_for_new_call(transferor.dialog_key, token)
+    state.transferee_name, call_id = transferee_name, transferor.dialog_key.partition(b"\0")[0]
+    state.refer_request = _PLACEHOLDER_REFER % (target, token, token, transferee_name or b"<sip:invalid>", call_id)
+    return state
 
 
 def build_refer_notify_headers_and_body(

@@ -23,11 +23,13 @@ from proxy.dialog.bridge import (
     STEP_CALLS_BRIDGED,
     STEP_TRANSFER_FAILED,
     CallPartyReference,
+    TransfereeState,
+    TransferRequest,
     TransferState,
 )
-from proxy.dialog.bridged import mark_party_as_having_left
+from proxy.dialog.bridged import find_transferee
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import FLAG_B2BUA, FLAG_KEEP_CONTACT_USER, TopologyHidingState, read_hiding_state
 from proxy.dialog.view import Party
@@ -38,7 +40,6 @@ from proxy.features.b2bua.attended_transfer import (
     cancel_ringing_consultation_call,
     find_consultation_call,
 )
-from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.initial_offer import guess_target_profiles, prepare_conversion_of_offer
@@ -54,22 +55,25 @@ from proxy.features.b2bua.refer import (
     has_refer_sub_false,
     is_sip_uri,
     parse_refer_to,
+    transfer_seed,
+    transferee_display,
     transferee_name_addr,
 )
 from proxy.features.b2bua.refer_to_headers import allowed_header_patterns, select_refer_to_headers
-from proxy.features.b2bua.stored_transfer import find_transferee
+from proxy.features.b2bua.stored_transfer import TransferStep
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
 from proxy.features.caller_id.evidence import verified_party_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.gateway_legs import poses_as_gateway
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.gateways.failover import find_source_gateway
+from proxy.features.media.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.toll_fraud.parties import local_aor, verified_aor
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.features.toll_fraud.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
+from proxy.features.uac.change import Result
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import Address, parse_address
-from proxy.sip.header_ids import REFER_TO
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, unescape_user
 
@@ -122,78 +126,73 @@ class AcceptedTransfer:
         This also creates the dialog record of the new call, and starts hold or music for the
         transferee.
         """
-        transfer = self.transfer_handler
-        call.is_transfer_invite, call.verified_caller_uri = True, self.verified_caller_uri
-        transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
-        transfer.bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, transfer.on_response)
-        key = transfer.dialog_key
-        if not _track_transfer_call(call, self.transfer_state, self.billed_user, key, self.profile_guesses):
+        transfer, state = self.transfer_handler, self.transfer_state
+        call.verified_caller_uri = self.verified_caller_uri
+        dialog = self._invite(call, state.target_call_callee_tag, transfer.on_target_result, transfer.notify_transferor)
+        if dialog is None:
             return
-        if self.transfer_state.moh_uri == _HOLD_WITHOUT_MUSIC:
-            self._hold_transferee()
-        elif self.transfer_state.moh_uri:
-            self._start_music_on_hold(type(call))
-        # the transferee's offer awaits an answer
-        elif self.transfer_state.interim_ack_cseq and not self.transfer_state.interim_answer_sdp:
-            transfer.start_offer_timer(SDP_ANSWER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0)
+        prepare_conversion_of_offer(call.worker, dialog, call.message, self.profile_guesses)
+        if state.moh_uri and (transfer_call := transfer.load_dialog()) is not None:
+            music = MusicOnHold(transfer, find_transferee(transfer_call, state))
+            if state.moh_uri != _HOLD_WITHOUT_MUSIC:
+                self._start_music_on_hold(music, type(call))
+            elif state.sdp_offered_to_target:
+                sdp = transfer.bridged_calls.hold_sdp(state.sdp_offered_to_target)
+                music.divert_transferee(
+                    sdp, lambda result: None if result.sdp else music.continue_without_music_server()
+                )
+        elif state.transferee_state is TransfereeState.OFFERING:
+            transfer.start_offer_timer(SDP_ANSWER_TIMEOUT_S if state.sdp_offered_to_target else 0.0)
 
-    def _hold_transferee(self) -> None:
-        """Put the transferee on hold, if its SDP is known."""
-        transfer, transfer_state = self.transfer_handler, self.transfer_state
-        dialog = transfer.load_dialog()
-        if dialog is not None and transfer_state.sdp_offered_to_target:
-            music_on_hold = transfer.music_on_hold = MusicOnHold(transfer, find_transferee(dialog, transfer_state))
-            music_on_hold.send_hold_offer(
-                transfer.bridged_calls.hold_sdp(transfer_state.sdp_offered_to_target),
-                lambda raw_sdp, answer: None if answer else music_on_hold.continue_without_music_server(),
-            )
+    def _invite(
+        self,
+        call: ServerRequest,
+        callee_tag: bytes,
+        on_result: Callable[[Result], None],
+        on_progress: Callable[[bytes], None] | None = None,
+    ) -> Dialog | None:
+        """Open a call that is billed to the transferor. Return None if the dialog table is full."""
+        transfer, state, user = self.transfer_handler, self.transfer_state, self.billed_user
+        transferor = state.control_command or (
+            user.aor if user else extract_user_at_host(parse(state.refer_request).from_uri)
+        )
 
-    def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
-        """Send an INVITE to the music-on-hold server on behalf of the transferee.
+        def store_transferor(record: Dialog) -> bool:
+            record.transferred_by, record.forwarded_by = transferor, b"" if user is None else user.aor
+            return True
 
-        The INVITE is handled as an instance of `request_class`. Nothing is sent if this transfer
-        has already made such a call and that call has ended.
-        """
-        handler, transfer_state = self.transfer_handler, self.transfer_state
-        bridged_calls, worker = handler.bridged_calls, handler.worker
-        tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
-        key = transfer_state.moh_call_key or derive_dialog_key_for_new_call(handler.dialog_key, tag)
-        dialog = bridged_calls.load_dialog(handler.dialog_key)
-        stored_call = bridged_calls.load_dialog(key)
-        transferee = None if dialog is None else find_transferee(dialog, transfer_state)
-        transferee_call = None if transferee is None else bridged_calls.load_dialog(transferee.dialog_key)
-        if (
-            transferee is None
-            or transferee_call is None
-            or transfer_state.interim_answer_sdp
-            or transfer_state.step != STEP_CALLING_TARGET
-        ):
+        call.is_transfer_invite = True
+        callee = CallPartyReference(dialog_key(call.message.call_id, call.message.from_tag), b"", callee_tag, False)
+        dialog = transfer.leg(callee).invite(call, self.transferee_address, transfer.dialog_key, on_result, on_progress)
+        if dialog is not None:
+            dialog.update_or_retry(store_transferor)
+        return dialog
+
+    def _start_music_on_hold(self, music: MusicOnHold, request_class: type[ServerRequest]) -> None:
+        """Call the music-on-hold server on behalf of the transferee, unless that call has already been made."""
+        transfer, state, worker = self.transfer_handler, self.transfer_state, self.transfer_handler.worker
+        tag = _derive_tag(worker, b"music " + state.target_call_key)
+        key = state.moh_call_key or derive_dialog_key_for_new_call(transfer.dialog_key, tag)
+        stored_call, transferee = transfer.bridged_calls.load_dialog(key), transfer.leg(music.transferee).party
+        if transferee is None or state.interim_answer_sdp or state.step != STEP_CALLING_TARGET:
             return
-        music_on_hold = MusicOnHold(handler, transferee, key)
         if stored_call is not None and stored_call.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
-            if not transfer_state.moh_reinvite_cseq:
-                music_on_hold.continue_without_music_server()
+            if not state.moh_reinvite_cseq:
+                music.continue_without_music_server()
             return
-        handler.set_transfer_state_fields(moh_call_key=key)
-        record = transferee_call
-        handler.music_on_hold = music_on_hold
+        transfer.set_transfer_state_fields(moh_call_key=key)
 
         def invite_media_server(offer: bytes) -> None:
-            music_invite = _build_transfer_invite(
-                worker, transfer_state, transferee, transferee_call, key, ReferTarget(transfer_state.moh_uri), offer
-            )
-            call = music_on_hold.media_server_invite = request_class(
-                worker, music_invite, self.transferee_address, transfer_state.refer_listener_id
-            )
-            bridged_calls.channel_to_own_policy.inject_request(call, self.transferee_address, music_on_hold.on_response)
-            _track_transfer_call(call, transfer_state, self.billed_user, handler.dialog_key)
-            call.forwarding.topology_hiding_state = _inherited_topology_hiding(record, transferee)
-            call.is_transfer_invite = True
-            call.run(_relay_to_request_uri)
+            invite = _build_transfer_invite(transfer, state, transferee, key, ReferTarget(state.moh_uri), offer)
+            call = request_class(worker, invite, self.transferee_address, state.refer_listener_id)
+            if (dialog := self._invite(call, b"", music.on_server_result)) is not None:
+                prepare_conversion_of_offer(worker, dialog, invite, "")
+                call.forwarding.topology_hiding_state = _inherited_topology_hiding(transferee)
+                call.run(_relay_to_request_uri)
 
-        if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
-            music_on_hold.request_transferee_offer(invite_media_server)
+        if state.needs_transferee_offer or state.interim_ack_cseq:
+            music.request_transferee_offer(invite_media_server)
         else:
             invite_media_server(b"")
 
@@ -351,7 +350,7 @@ def _start_transfer(
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
     if state.sends_bye_to_transferor:
-        bridged_calls.get_or_create_transfer(dialog.key).send_bye_before_transfer_completes()
+        bridged_calls.get_or_create_transfer(dialog.key).send_bye_before_transfer_completes(state)
     elif state.step not in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
         bridged_calls.get_or_create_transfer(dialog.key).notify_transferor(state.last_notify_status or b"100 Trying")
     if not has_to_call:
@@ -382,9 +381,8 @@ def _fill_state_from_refer(
     transfer_state.suppress_notify = int(has_refer_sub_false(refer))
     # the transferor is about to get a BYE
     transfer_state.has_transferor_left = transfer_state.sends_bye_to_transferor
-    transfer_state.target_call_key = derive_dialog_key_for_new_call(
-        dialog.key, _local_tag_from_refer(request.worker, b"tag", refer)
-    )
+    tag = _derive_tag(request.worker, b"tag %b %b %d" % (refer.call_id, refer.from_tag, refer.cseq))
+    transfer_state.target_call_key = derive_dialog_key_for_new_call(dialog.key, tag)
     transfer_state.target, transfer_state.replaces_header = refer_target
     if call_party is not None:
         transfer_state.step = STEP_AWAITING_TARGET_OFFER
@@ -408,11 +406,12 @@ def prepare_call_to_transfer_target(
     if party is None:
         return None
     transferee_call = party.dialog
-    if transfer_state.interim_answer_sdp:
-        bridged_calls.send_ack(transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp)
-    elif transfer_state.first_party_ack_cseq:
-        bridged_calls.send_ack(transferee, transfer_state.first_party_ack_cseq, b"")
     transfer = Transfer(bridged_calls, dialog.key)
+    if transfer_state.interim_answer_sdp or transfer_state.first_party_ack_cseq:
+        request = (
+            TransferRequest.ASK_TRANSFEREE if transfer_state.interim_answer_sdp else TransferRequest.CONFIRM_FIRST_PARTY
+        )
+        transfer.leg(transferee).confirm(transfer_state.interim_answer_sdp, TransferStep(transfer, request))
     transfer.add_to_running_transfers()
     # otherwise the INVITE may already have been sent
     if not transfer_state.sdp_offered_to_target and bridged_calls.load_dialog(transfer_state.target_call_key) is None:
@@ -422,9 +421,7 @@ def prepare_call_to_transfer_target(
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
     headers = _referred_by_and_diversion_lines(bridged_calls.worker, transfer_state, user, party)
     headers += transfer_state.refer_to_headers
-    invite = _build_transfer_invite(
-        bridged_calls.worker, transfer_state, transferee, transferee_call, key, refer_target, offer, headers
-    )
+    invite = _build_transfer_invite(transfer, transfer_state, party, key, refer_target, offer, headers)
     # with a media relay, the relay receives the SDP instead
     receiver = None if has_media_relay(transferee_call) else parse_stored_address(party.address)
     caller = verified_party_uri(bridged_calls.worker, party)
@@ -446,9 +443,10 @@ def _referred_by_and_diversion_lines(
     gets only Diversion, which names the billed `user`. That line is left out if the user is the
     transferee or the transfer target.
     """
-    refer = parse(transfer_state.refer_request)
-    if refer.has(REFER_TO):
-        return build_referred_by_and_diversion(refer, user, worker.registrar.rules.domains)
+    if transfer_state.refer_source:
+        return build_referred_by_and_diversion(
+            parse(transfer_state.refer_request), user, worker.registrar.rules.domains
+        )
     if user is None:
         return b""
     caller, diverter_aor = transferee.uri, verified_aor(worker, transferee)
@@ -457,40 +455,38 @@ def _referred_by_and_diversion_lines(
 
 
 def _build_transfer_invite(
-    worker: WorkerContext,
+    transfer: Transfer,
     transfer_state: TransferState,
-    transferee: CallPartyReference,
-    dialog: Dialog,
+    party: Party,
     key: bytes,
     refer_target: ReferTarget,
     offer: bytes,
     headers: bytes = b"",
 ) -> Message:
-    """Build the INVITE from the transferee to the transfer target or the music-on-hold server.
+    """Build the INVITE from the transferee `party` to the transfer target or the music-on-hold server.
 
-    `dialog` is the transferee's existing call, and `key` is the dialog key of the new call. `offer`
-    is the SDP, which may be empty, and `headers` are extra header lines.
+    `key` is the dialog key of the new call, `offer` may be empty, and `headers` are extra header lines.
     """
-    refer, party = parse(transfer_state.refer_request), dialog.party(transferee)
-    identity = stored_caller_id_headers(party)
+    worker, identity = transfer.worker, stored_caller_id_headers(party)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
     if has_privacy_header(identity) and not worker.server_identity.is_ours(parse_uri(refer_target.uri)):
         identity = strip_identity_headers(identity)
     if key != transfer_state.target_call_key:  # music on hold
         identity = b""
     local_hostport = worker.server_identity.contact_address(transfer_state.refer_listener_id, b"").partition(b";")[0]
-    branch = _via_branch_from_refer(worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music ")
+    purpose = b"transfer " if key == transfer_state.target_call_key else b"music "
+    branch = VIA_BRANCH_MAGIC_COOKIE + _derive_tag(worker, purpose + transfer_seed(transfer.dialog_key, transfer_state))
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
-    name = transferee_name_addr(refer, dialog, transferee)
+    name = transferee_name_addr(transferee_display(transfer_state), party.dialog, party.reference)
     return parse(build_target_invite(refer_target, key, name, headers + identity, party.contact, via, offer))
 
 
-def _inherited_topology_hiding(record: Dialog, call_party: CallPartyReference) -> TopologyHidingState | None:
+def _inherited_topology_hiding(party: Party) -> TopologyHidingState | None:
     """Return the topology hiding state for the call to a transfer target, or None if the existing
-    call in `record` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
+    call of `party` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
     flags are copied from that call.
     """
-    hiding_state = read_hiding_state(record.party(call_party))
+    hiding_state = read_hiding_state(party)
     if hiding_state is None:
         return None
     return TopologyHidingState(
@@ -506,53 +502,9 @@ async def _relay_to_request_uri(call: ProxyRequest) -> None:
     call.relay(call.lookup() if call.is_for_us else None)
 
 
-def _via_branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) -> bytes:
-    """Return the Via branch for an INVITE that results from a REFER. It is derived from the REFER,
-    so it is the same for a retransmission. `purpose` distinguishes several such INVITEs.
-    """
-    return worker.branch_and_route_signer.via_branch_for_own_request(
-        purpose + refer.branch + refer.call_id + refer.from_tag
-    )
-
-
-def _local_tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message) -> bytes:
-    """Return a From or To tag for this server that is derived from a REFER, so that it is the same
-    for a retransmission.
-    """
-    seed = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
+def _derive_tag(worker: WorkerContext, seed: bytes) -> bytes:
+    """Return a tag that every worker derives from the same seed."""
     return worker.branch_and_route_signer.via_branch_for_own_request(seed)[len(VIA_BRANCH_MAGIC_COOKIE) :]
-
-
-def _track_transfer_call(
-    call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes, profile_guesses: str = ""
-) -> bool:
-    """Create the dialog record for the call to a transfer target. If the table is full, reject it and return False.
-
-    `key` identifies the dialog in which the transfer was requested.
-    """
-    calls, forwarding = call.worker.features.get(CallTracker), call.forwarding
-    forwarding.adds_record_route = True
-    if calls is None or not calls.create_dialog(forwarding, FLAG_HAS_BRIDGE_STATE, 0, b""):
-        call.reject(503)  # it could be neither bridged nor billed to the transferor
-        return False
-    dialog = forwarding.dialog
-    if dialog is None:
-        return False
-    transferor = transfer_state.control_command or (
-        user.aor if user else extract_user_at_host(parse(transfer_state.refer_request).from_uri)
-    )
-
-    def store_transferor(record: Dialog) -> bool:
-        mark_party_as_having_left(record, CallPartyReference(record.key, dialog.did, b"", True), transfer_call_key=key)
-        record.transferred_by = transferor
-        record.forwarded_by = b"" if user is None else user.aor
-        return True
-
-    dialog.update_or_retry(store_transferor)
-    prepare_conversion_of_offer(call.worker, dialog, call.message, profile_guesses)
-    if calls.failover.call_setup_takeover is not None:  # the transfer may be resuming after a crash or failover
-        calls.failover.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
-    return True
 
 
 def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:

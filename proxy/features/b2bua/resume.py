@@ -12,15 +12,15 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
 from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, TransferState
+from proxy.dialog.bridged import find_transferee
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.view import Party
 from proxy.features.auth.authentication import Authentication
-from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
-from proxy.features.b2bua.stored_transfer import find_transferee
+from proxy.features.media.bridged_media import parse_stored_address
 from proxy.features.toll_fraud.parties import local_aor, verified_aor
 from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
 from proxy.limits.counters import CALL_TRANSFERS_STARTED

@@ -33,7 +33,6 @@ class TransferEvent(Enum):
     """An event in the state machine of a call transfer."""
 
     TARGET_SDP_RECEIVED = 1  # the target's offer or answer has arrived
-    REINVITE_GLARE = 2  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
     TRANSFEREE_CHANGED_SDP = 3  # its answer differs from the SDP that the target was offered
     # like TRANSFEREE_CHANGED_SDP in an attended transfer: the target must offer again
     TARGET_OFFER_NEEDED = 4
@@ -58,14 +57,12 @@ TRANSFER_TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
     },
     STEP_REINVITING_TRANSFEREE: {
         _Event.TARGET_SDP_RECEIVED: STEP_REINVITING_TRANSFEREE,  # a new worker resumes the step
-        _Event.REINVITE_GLARE: STEP_REINVITING_TRANSFEREE,
         _Event.TRANSFEREE_CHANGED_SDP: STEP_REINVITING_TARGET,
         _Event.TARGET_OFFER_NEEDED: STEP_AWAITING_TARGET_OFFER,
         _Event.SDP_AGREED: STEP_BRIDGING_CALLS,
         _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
     },
     STEP_REINVITING_TARGET: {
-        _Event.REINVITE_GLARE: STEP_REINVITING_TRANSFEREE,
         _Event.TARGET_CHANGED_SDP: STEP_REINVITING_TRANSFEREE,
         _Event.SDP_AGREED: STEP_BRIDGING_CALLS,
         _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,

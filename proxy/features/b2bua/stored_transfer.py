@@ -6,10 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import CallPartyReference, TransferState
+from proxy.dialog.bridge import CallPartyReference, TransferRequest, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.states import EndReason
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
+from proxy.features.toll_fraud.parties import find_binding_of
+from proxy.features.uac.change import Change, Outcome, Result, StoredStep
+from proxy.features.uac.sdp_path import RelayPath
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
@@ -28,6 +31,7 @@ class PersistentTransfer(TimerOwner):
     def __init__(self, bridged_calls: BridgedCalls, dialog_key: bytes) -> None:
         self.bridged_calls = bridged_calls
         self.worker = bridged_calls.worker
+        self.leg = bridged_calls.legs.leg
         self.in_dialog_sender = bridged_calls.in_dialog_sender
         self.dialog_key = dialog_key
         # if True, a stored state in the dialog belongs to a later transfer
@@ -108,22 +112,80 @@ class PersistentTransfer(TimerOwner):
 
         return self.update_stored_state(apply_event)
 
+    def modify(
+        self, party: CallPartyReference, request: TransferRequest, change: Change, uses_link: bool = True
+    ) -> None:
+        """Send one of the transfer's re-INVITEs. It has no result if the transfer moves on while it waits.
+
+        Only a registered phone gets the change's headers, which name its new peer.
+        """
+        step, on_result = TransferStep(self, request), change.on_result
+
+        def report(result: Result) -> None:
+            if result.outcome is not Outcome.NOT_SENT or step.is_current():
+                on_result(result)
+
+        found = self.bridged_calls.find_party(party) if change.headers else None
+        if found is not None and find_binding_of(self.worker, found) is None:
+            change.headers = b""
+        change.step, change.path, change.on_result = step, RelayPath(self.worker, uses_link), report
+        self.leg(party).modify(change)
+
+    def answer(
+        self, party: CallPartyReference, request: TransferRequest, sdp: bytes, on_done: Callable[[], object]
+    ) -> None:
+        """Answer the offer that `request` has asked a party for. An empty `sdp` holds the party."""
+        self.leg(party).answer(sdp, RelayPath(self.worker), TransferStep(self, request), on_done)
+
+    def mark_transferee_diverted(self, state: TransferState) -> None:
+        """Store that the transferee has accepted the target's SDP, and so has left the transferor."""
+        self.set_transfer_state_fields(moh_reinvite_cseq=state.transferee_reinvite_cseq or state.moh_reinvite_cseq)
+
     def end_music_on_hold(self) -> None:
         """End the call to the music-on-hold server, if there is one."""
-        _, transfer_state = self.load_dialog_and_state()
-        dialog = (
-            self.bridged_calls.load_dialog(transfer_state.moh_call_key)
-            if transfer_state is not None and transfer_state.moh_call_key
-            else None
-        )
-        if dialog is None or not dialog.is_live:
-            return
-        answered_tags = [leg.tag for leg in dialog.callees if leg.is_confirmed]
-        # a worker crashed before sending the ACK
-        if answered_tags and dialog.state == DialogState.CONFIRMED_NA:
-            self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(dialog.key, answered_tags[0])
-        else:
-            self.bridged_calls.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
+        _, state = self.load_dialog_and_state()
+        call = self.bridged_calls.load_dialog(state.moh_call_key) if state and state.moh_call_key else None
+        if call is not None and call.is_live:
+            for server in [callee for callee in call.callees if callee.is_confirmed]:
+                self.leg(server.reference).hang_up()
+            self.bridged_calls.end_call(call.key, EndReason.DOWNSTREAM_BYE)
+
+
+class TransferStep(StoredStep):
+    """One request of a transfer, in its stored state."""
+
+    def __init__(self, transfer: PersistentTransfer, request: TransferRequest) -> None:
+        self._transfer, self._request = transfer, request
+        self._step = self._load_state().step
+
+    def _load_state(self) -> TransferState:
+        return self._transfer.load_dialog_and_state()[1] or TransferState()
+
+    def load(self) -> int:
+        """Return the request's CSeq."""
+        return int(getattr(self._load_state(), self._request.value))
+
+    def store(self, cseq: int) -> bool:
+        """Store the request's CSeq."""
+        return self._transfer.set_transfer_state_fields(**{self._request.value: cseq})
+
+    def store_answer(self, sdp: bytes) -> bool:
+        """Store an answer to the transferee; no other is repeated after a crash."""
+        if self._request is not TransferRequest.ASK_TRANSFEREE:
+            return True
+        return self._transfer.set_transfer_state_fields(interim_answer_sdp=sdp, moh_reinvite_cseq=self.load())
+
+    def is_current(self) -> bool:
+        """Return True if the transfer is still at the step that has made the request."""
+        return self._load_state().step == self._step != b""
+
+    def may_send(self) -> bool:
+        """Return False also after a BYE, which no re-INVITE may follow (RFC 3261 §15.1.1)."""
+        return self.is_current() and not self._load_state().is_call_ending
+
+    def is_abandoned(self) -> bool:
+        """Return True if the transfer has ended."""
+        return not self._load_state().step
 
 
 def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:
@@ -132,21 +194,3 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
     if step is not None:
         transfer_state.step = step
     return step is not None
-
-
-def find_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:
-    """Return the `CallPartyReference` (dialog key, tag and role) that identifies a transfer's transferee.
-
-    The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
-    is bridged to `dialog`.
-    """
-    bridge = dialog.bridge
-    if (
-        bridge is not None
-        and bridge.bridged_call_reference is not None
-        and bridge.has_caller_left != transfer_state.transferor_is_caller
-    ):
-        return bridge.bridged_call_reference.opposite_party
-    return CallPartyReference(
-        dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
-    )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from proxy.dialog.bridged import find_transferee
 from proxy.features.b2bua.transfer import Transfer
-from proxy.features.dialog_tracking.virtual_ip import discard_invite_silently
 from proxy.sip.message import parse
 
 
@@ -15,21 +15,15 @@ def suspend_transfer(transfer: Transfer) -> None:
     again.
     """
     worker = transfer.bridged_calls.worker
-    transfer_state, layer = transfer.load_dialog_and_state()[1], worker.transaction_layer
+    (dialog, transfer_state), layer = transfer.load_dialog_and_state(), worker.transaction_layer
     if (
         transfer_state
-        and transfer_state.refer_request
+        and transfer_state.refer_source
         and (refer := layer.get_server_transaction(parse(transfer_state.refer_request)))
     ):
         layer.abandon_transaction(refer)
-    if transfer.target_invite_server_request is not None:
-        discard_invite_silently(transfer.target_invite_server_request)
-    # A re-INVITE that still has a transaction would not be sent again.
-    for seed in transfer.reinvite_branch_seed_by_party.values():
-        branch = worker.branch_and_route_signer.via_branch_for_own_request(seed)
-        if client := layer.find_client_transaction(branch, "INVITE"):
-            layer.abandon_transaction(client)
-    if transfer.target_invite is not None:
-        transfer.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(transfer.target_invite.branch, None)
-    transfer.target_invite = None
+    if dialog is not None and transfer_state is not None:
+        parties = find_transferee(dialog, transfer_state), transfer_state.transferor_endpoint(dialog.key)
+        for party in (*parties, transfer_state.target_endpoint):
+            transfer.leg(party).suspend()
     transfer.remove_from_running_transfers()

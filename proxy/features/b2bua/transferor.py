@@ -6,16 +6,16 @@ from collections.abc import Callable
 from typing import Final
 
 from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_CALLING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.bridged import find_transferee
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import HeadersAndBody
-from proxy.dialog.pending_byes import pending_bye_flag
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timer_negotiation import store_session_timers
 from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
-from proxy.features.b2bua.stored_transfer import PersistentTransfer, find_transferee
+from proxy.features.b2bua.stored_transfer import PersistentTransfer
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import start_music
-from proxy.features.topology_hiding.session_timers import store_session_timers
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 
 # how long to wait for the response to the final NOTIFY, or to a BYE when parking
@@ -31,7 +31,8 @@ class TransferorDialog(PersistentTransfer):
 
         If the callback `on_done` is given, this is the final NOTIFY, and `on_done` runs after it.
         """
-        cseqs: list[int] = []
+        requests: list[DialogRequest] = []
+        callback = OneShotCallback(on_done)
 
         def assign_cseq(record: Dialog, transfer_state: TransferState) -> bool:
             leg = record.find_party(transfer_state.callee_tag, bool(transfer_state.transferor_is_caller))
@@ -44,74 +45,28 @@ class TransferorDialog(PersistentTransfer):
                 return False
             if transfer_state.last_notify_status != status:
                 transfer_state.last_notify_status, transfer_state.notify_cseq = (status, allocate_cseq(leg))
-            cseqs[:] = [transfer_state.notify_cseq, transfer_state.refer_cseq]
+            headers, body = build_refer_notify_headers_and_body(transfer_state.refer_cseq, status, on_done is not None)
+            content = HeadersAndBody(headers, body, _SIPFRAG_CONTENT_TYPE)
+            requests[:] = [DialogRequest(leg, "NOTIFY", transfer_state.notify_cseq, callback.on_final_status, content)]
             return True
 
-        callback = OneShotCallback(on_done)
         if not self.update_stored_state(assign_cseq):
             if on_done is None or not self.repeat_if_unwritten(self.notify_transferor, status, on_done):
                 callback.on_final_status(0)
             return
-        headers, body = build_refer_notify_headers_and_body(cseqs[1], status, on_done is not None)
         if on_done is not None:
             self.worker.transaction_layer.timers.start(self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, callback, 0)
-        self._send_to_transferor(
-            "NOTIFY", cseqs[0], callback.on_final_status, HeadersAndBody(headers, body, _SIPFRAG_CONTENT_TYPE)
-        )
+        self.in_dialog_sender.send(requests[0])
 
-    def send_bye_before_transfer_completes(self) -> None:
+    def send_bye_before_transfer_completes(self, state: TransferState) -> None:
         """Send BYE to the transferor before the transfer's outcome is known."""
-        _, current_state = self.load_dialog_and_state()
 
-        def report(status: int) -> None:
-            _, transfer_state = self.load_dialog_and_state()
-            if (
-                current_state is not None
-                and transfer_state is not None
-                and transfer_state.refer_request == current_state.refer_request
-            ):
+        def on_done() -> None:
+            _, current_state = self.load_dialog_and_state()
+            if current_state is not None and current_state.refer_request == state.refer_request:
                 self.on_transferor_hung_up()  # otherwise another transfer has started meanwhile
 
-        self._send_bye_to_transferor(report)
-
-    def _send_bye_to_transferor(self, on_status: Callable[[int], None]) -> bool:
-        """Send BYE to the transferor; return False if its leg is gone. `on_status` does not wait for repeated BYEs."""
-        _, state = self.load_dialog_and_state()
-        if state is None:
-            return False
-        transferor = state.transferor_endpoint(self.dialog_key)
-        cseqs: list[int] = []
-
-        def assign_cseq(record: Dialog, transfer_state: TransferState) -> bool:
-            party = record.party(transferor)
-            if not party.flags & pending_bye_flag(party):
-                allocate_cseq(party)
-            party.flags |= pending_bye_flag(party)
-            cseqs[:] = [party.own_cseq]
-            return True
-
-        def report(status: int) -> None:
-            self.in_dialog_sender.repeat_unconfirmed_bye(transferor, status)
-            on_status(status)
-
-        if not self.update_stored_state(assign_cseq):
-            return self.repeat_if_unwritten(self._send_bye_to_transferor, on_status)
-        return self._send_to_transferor("BYE", cseqs[0], report, HeadersAndBody())
-
-    def _send_to_transferor(
-        self, method: str, cseq: int, on_status: Callable[[int], None], content: HeadersAndBody
-    ) -> bool:
-        """Send an in-dialog request to the transferor; return False if its leg is gone."""
-        _, transfer_state = self.load_dialog_and_state()
-        party = (
-            None
-            if transfer_state is None
-            else self.bridged_calls.find_party(transfer_state.transferor_endpoint(self.dialog_key))
-        )
-        if transfer_state is None or party is None:
-            return False
-        self.in_dialog_sender.send(DialogRequest(party, method, cseq, on_status, content))
-        return True
+        self.leg(state.transferor_endpoint(self.dialog_key)).release(on_done)
 
     def on_transferor_hung_up(self) -> None:
         """Record that the transferor has hung up during the transfer, which continues without it.
@@ -124,7 +79,7 @@ class TransferorDialog(PersistentTransfer):
         if dialog is None or transfer_state is None:
             return
         # the transferor's session timer ends
-        store_session_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
+        store_session_timers(dialog, {bool(transfer_state.transferor_is_caller): None})
         if transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER) and not transfer_state.moh_uri:
             self.control_music_on_hold(find_transferee(dialog, transfer_state), start_music)
 

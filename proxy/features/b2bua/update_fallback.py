@@ -11,16 +11,12 @@ from collections.abc import Callable
 
 from proxy.constants import reason_phrase
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.local_requests import HeadersAndBody
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.b2bua.messages import B2BUA_ALLOW_LINE
-from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler
-from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
-from proxy.features.uac.dialog_client import DialogRequest
+from proxy.features.uac.change import Change, Outcome, Result
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message, parse
-from proxy.sip.sdp import SDP_CONTENT_TYPE, extract_sdp
+from proxy.sip.sdp import SDP_CONTENT_TYPE
 
 
 def retry_update_as_reinvite(
@@ -34,26 +30,16 @@ def retry_update_as_reinvite(
 
     `dialog` is the call in which the UPDATE was forwarded, and `offer` is its SDP as it was forwarded.
     """
-    receiver = dialog.recipient().reference
-    cseq = bridged_calls.allocate_cseq(receiver) if offer else 0
-    party = bridged_calls.find_party(receiver)
-    if party is None or (offer and not cseq):
-        on_response(rejection)
-        return
-    handler, answers = SessionRefreshResponseHandler(bridged_calls, receiver), [b""]
+    party = dialog.recipient()
 
-    def store_answer(response: Message) -> bool:
-        answers[0] = extract_sdp(response) if response.status < 300 else b""
-        return handler.on_response(response)
+    def respond(result: Result) -> None:
+        status = result.status or (408 if result.outcome is Outcome.TIMED_OUT else 500)
+        on_response(_replace_outcome(rejection, status, party.contact, result.sdp))
 
-    def respond(status: int) -> None:
-        on_response(_replace_outcome(rejection, status or 500, party.contact, answers[0]))
-
-    if not offer:
-        respond(200)
-        return
-    content = HeadersAndBody(B2BUA_ALLOW_LINE + session_timer_headers_for_reinvite(party), offer)
-    bridged_calls.in_dialog_sender.send(DialogRequest(party, "INVITE", cseq, respond, content, store_answer))
+    if offer:
+        bridged_calls.legs.leg(party.reference).modify(Change(offer, respond, waits_out_glare=False))
+    else:
+        respond(Result(Outcome.ACCEPTED, 200))
 
 
 def _replace_outcome(response: Message, status: int, contact: bytes, sdp: bytes) -> Message:

@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from enum import IntEnum
+from typing import ClassVar, Final
 
 import orjson
 
@@ -21,8 +22,21 @@ SESSION_LOST: Final = b"session_lost"  # the relay that had the session no longe
 RELAY_UNREACHABLE: Final = b"relay_unreachable"  # its control port does not respond
 NODE_FAILOVER: Final = b"node_failover"  # the session is on a loopback address of another node
 BY_COMMAND: Final = b"command"
-BOTH_PARTIES: Final = 0b11
 MAX_LISTED_MOVES: Final = 10  # per CDR; the latest are kept
+
+
+class MoveState(IntEnum):
+    """Which parties may have left the original session. The values are stored."""
+
+    NOT_STARTED = 0
+    FIRST_PARTY_MOVED = 1
+    SECOND_PARTY_MOVED = 2
+    BOTH_MOVED = 3
+
+    @staticmethod
+    def of_only(index: int) -> MoveState:
+        """Return the state in which only the party with this index has moved."""
+        return MoveState.SECOND_PARTY_MOVED if index else MoveState.FIRST_PARTY_MOVED
 
 
 @dataclass(slots=True)
@@ -37,12 +51,18 @@ class MediaMove(SerializableDialogData):
     serial: int = 0  # rises with each change, so that a worker notices when it has been superseded
     retry_at_ms: int = 0
     failures: int = 0
-    failed_party: int = 0  # the bit of the party whose re-INVITE failed last
-    moved_parties: int = 0  # a bit for each party that may have left the original session
+    failed_party: int = 0  # the index, plus 1, of the party whose re-INVITE failed last
+    state: int = MoveState.NOT_STARTED
     reinviting_until_ms: int = 0  # set while an offer of this server is pending
     is_commanded: int = 0  # an operator has asked for the move, whatever its cause
     deadline_ms: int = 0  # for a lost session, when to end the call
     ends_call: int = 0
+
+    STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {"state": "moved_parties"}
+
+    def advance(self, state: int) -> None:
+        """Add the parties that have moved in another `MoveState`."""
+        self.state = MoveState.BOTH_MOVED if self.state and state and self.state != state else self.state or state
 
     def ms_without_relay(self, call: DialogView, now_ms: int) -> int:
         """Return for how long an answered call may have been silent."""
@@ -65,7 +85,7 @@ def is_reinviting(call: Dialog) -> bool:
 def has_party_moved(dialog: Dialog) -> bool:
     """Return True if a party may already use the call's new session, which must therefore stay."""
     move = load_move(dialog)
-    return move is not None and move.moved_parties != 0
+    return move is not None and move.state != MoveState.NOT_STARTED
 
 
 def request_move(call: Dialog, wanted: MediaMove) -> bool:
@@ -82,7 +102,7 @@ def _merge_move(call: Dialog, wanted: MediaMove) -> bool:
         move.target, move.target_set, move.is_commanded = wanted.target, wanted.target_set, 1
     elif move.cause == BY_COMMAND:
         move.cause, move.since_ms = wanted.cause, wanted.since_ms
-    move.moved_parties |= wanted.moved_parties
+    move.advance(wanted.state)
     move.serial, move.retry_at_ms = move.serial + 1, 0
     call.media_move = move.encode()
     return call.is_live

@@ -22,11 +22,11 @@ from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
 from proxy.features.media.move_state import (
-    BOTH_PARTIES,
     NODE_FAILOVER,
     RELAY_UNREACHABLE,
     SESSION_LOST,
     MediaMove,
+    MoveState,
     has_party_moved,
     is_reinviting,
     load_move,
@@ -189,9 +189,9 @@ class PendingSdpRewrite:
         if self.is_subsequent_offer and is_reinviting(self.dialog):
             return
         move = MediaMove(cause, self.media_anchor.worker.wall_ms, session.relay_name.encode())
-        move.moved_parties = 0 if self.is_subsequent_offer else BOTH_PARTIES
+        move.state = MoveState.NOT_STARTED if self.is_subsequent_offer else MoveState.BOTH_MOVED
         self.is_offer_replayed = session.carries_sdp_answer(self.message)
-        if request_move(self.dialog, move) and move.moved_parties:
+        if request_move(self.dialog, move) and not self.is_subsequent_offer:
             self.media_anchor.on_move_requested(self.dialog)
 
     def _assign_relay(self, relay_name: str, session: MediaSession) -> None:

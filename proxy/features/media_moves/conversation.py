@@ -32,7 +32,7 @@ class Conversation:
     def move(self) -> MediaMove | None:
         """The pending move. If two calls had their own before they were bridged, it is the more pressing one."""
         moves = filter(None, map(load_move, self.calls))
-        return max(moves, key=lambda move: (move.cause == SESSION_LOST, move.moved_parties, move.serial), default=None)
+        return max(moves, key=lambda move: (move.cause == SESSION_LOST, move.state, move.serial), default=None)
 
     @property
     def sessions(self) -> list[tuple[Dialog, MediaSession]]:

@@ -16,18 +16,18 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S
-from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES
-from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
-from proxy.features.media.move_state import BOTH_PARTIES, BY_COMMAND, RELAY_UNREACHABLE, SESSION_LOST, MediaMove
+from proxy.features.media.move_state import BY_COMMAND, RELAY_UNREACHABLE, SESSION_LOST, MediaMove, MoveState
 from proxy.features.media.relays import NgResponse
+from proxy.features.media.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media_moves.conversation import Conversation, leading_key
-from proxy.features.media_moves.offer import NOT_DELIVERED, MoveOffer
+from proxy.features.media_moves.offer import MoveOffer
 from proxy.features.media_moves.relay_choice import cause_to_move, choose_relay, is_on_peer_loopback
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
-from proxy.features.uac.dialog_requests import GLARE_STATUSES
+from proxy.features.uac.change import Change, Outcome, Result, Urgency
+from proxy.features.uac.glare import MAX_GLARE_RETRIES
+from proxy.features.uac.leg import Legs
 from proxy.limits.counters import CALLS_ENDED_WITHOUT_MEDIA, MEDIA_MOVE_FAILURES, MEDIA_MOVES_STARTED
 
 if TYPE_CHECKING:
@@ -38,7 +38,6 @@ _QUERY_INTERVAL_MS: Final = 1_000
 _RECONNECT_INTERVAL_MS: Final = 5_000  # between re-INVITEs that need a new connection
 _PENDING_OFFER_WAIT_MS: Final = 2_000  # then the parties decide whether there is glare
 _REINVITE_TIMEOUT_MS: Final = 35_000
-_GLARE_BACKOFF_MS: Final = (round(GLARE_BACKOFF_S * 1_000), 500)  # to a callee and to a caller (RFC 3261 §14.1)
 _RETRY_DELAYS_MS: Final = (1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)  # the last one is repeated
 _MAX_OFFERS: Final = 4  # per attempt, if the parties keep changing their answers
 
@@ -50,7 +49,8 @@ class MoveRun:
 
     def __init__(self, scheduler: MoveScheduler, key: bytes, since_ms: int) -> None:
         self._scheduler, self.key, self._since_ms = scheduler, key, since_ms
-        self._bridges, self._media, self._worker = scheduler.bridges, scheduler.media, scheduler.bridges.worker
+        self._media, self._worker = scheduler.media, scheduler.media.worker
+        self._legs = self._worker.features[Legs]
         self._move = MediaMove(serial=-1)  # without a cause, no move is pending
         self._query_at_ms = self._reconnect_at_ms = self._busy_until_ms = 0
         self._has_turn = False
@@ -58,11 +58,11 @@ class MoveRun:
 
     def _reload(self) -> bool:
         """Read the calls again. Finish and return False if they have ended, or another process has changed the move."""
-        call = self._bridges.in_dialog_sender.load_owned_dialog(self.key)
+        call = self._legs.client.load_owned_dialog(self.key)
         if call is not None and leading_key(call) != self.key:  # it has been transferred
             self._media.on_move_requested(call)
         elif call is not None and call.is_live:
-            self.conversation = Conversation(self._bridges.dialog_tracker, call)
+            self.conversation = Conversation(self._legs.tracker, call)
             move = self.conversation.move or MediaMove()
             if self._move.serial in (-1, move.serial):
                 self._move = move
@@ -93,7 +93,7 @@ class MoveRun:
         """Take the next step."""
         if not self._reload():
             return
-        is_decided = self._move.cause == SESSION_LOST or self._move.moved_parties
+        is_decided = self._move.cause == SESSION_LOST or self._move.state != MoveState.NOT_STARTED
         has_urgent_turn = self._has_turn and self._move.cause != BY_COMMAND
         is_verified = has_urgent_turn or self._worker.wall_ms < self._query_at_ms
         # An unreachable relay may have come back at any time.
@@ -221,7 +221,7 @@ class MoveRun:
             call = self.conversation.calls[0]
             self._worker.counters.add(CALLS_ENDED_WITHOUT_MEDIA, 1)
             self._worker.log.warning("call ended because its media could not be moved", call_id=call.call_id)
-            self._bridges.end_call(self.key, EndReason.REINVITE_PING_TIMEOUT)
+            self._legs.client.end_call(call, EndReason.REINVITE_PING_TIMEOUT)
             self._scheduler.finish(self)
 
     # -- re-INVITEs -----------------------------------------------------------------------------------------------
@@ -236,7 +236,7 @@ class MoveRun:
         ranks = [
             (
                 self._is_disconnected(party),
-                self._move.failed_party == 1 << index,
+                self._move.failed_party == index + 1,
                 b"a=ice-ufrag:" in conversation.sdp_from(party),
                 not (party.is_gateway() or party.is_local),
                 index,
@@ -257,14 +257,14 @@ class MoveRun:
     def _send_offer(
         self,
         index: int,
-        on_done: Callable[[int, int, MoveOffer], None],
+        on_done: Callable[[int, int, MoveOffer, Result], None],
         change: Callable[[Dialog], None] | None = None,
         passes_relays: bool = True,
     ) -> None:
-        """Re-INVITE a party. `on_done` gets its index, and the `moved_parties` that apply if it rejects the offer."""
-        move, conversation, moved_before = self._move, self.conversation, self._move.moved_parties
+        """Re-INVITE a party. `on_done` gets its index, and the `MoveState` that applies if it rejects the offer."""
+        move, conversation, state_before = self._move, self.conversation, self._move.state
         is_possible = conversation.is_established
-        move.moved_parties |= 1 << index
+        move.advance(MoveState.of_only(index))
         move.reinviting_until_ms = self._worker.wall_ms + _REINVITE_TIMEOUT_MS if is_possible else 0
         if not self._store(change):
             return
@@ -272,24 +272,30 @@ class MoveRun:
             self._scheduler.pause(self, _POLL_MS)
             return
 
-        def on_result(offer: MoveOffer) -> None:
+        def on_result(result: Result) -> None:
+            offer.answer_for_peer = result.relayed_sdp
             if not self._reload():
                 return
             if offer.is_overtaken:
-                self._move.moved_parties = BOTH_PARTIES
+                self._move.state = MoveState.BOTH_MOVED
                 self._end_attempt(False)
             else:
-                on_done(index, moved_before, offer)
+                on_done(index, state_before, offer, result)
 
         sender, recipient = conversation.parties[1 - index], conversation.parties[index]
         sdp = conversation.sdp_from(sender) if passes_relays else conversation.sdp_after_relays(sender)
-        MoveOffer(self._bridges, sender, recipient, on_result).send(sdp, passes_relays)
+        offer = MoveOffer(self._worker, sender, passes_relays)
+        if sdp:
+            request = Change(sdp, on_result, offer, urgency=Urgency.RESTORES_AUDIO, waits_out_glare=False)
+            self._legs.leg(recipient.reference).modify(request)
+        else:
+            on_result(Result(Outcome.NOT_SENT))
 
-    def _on_offer_done(self, index: int, moved_before: int, offer: MoveOffer) -> None:
-        if not offer.is_accepted:
-            if offer.status != STATUS_TIMEOUT:  # the party may have accepted, and its 2xx gone to another node
-                self._move.moved_parties = moved_before
-            self._on_offer_failed(index, offer)
+    def _on_offer_done(self, index: int, state_before: int, offer: MoveOffer, result: Result) -> None:
+        if result.outcome is not Outcome.ACCEPTED:
+            if result.outcome is not Outcome.TIMED_OUT:  # the party may have accepted, and its 2xx gone to another node
+                self._move.state = state_before
+            self._on_offer_failed(index, offer, result)
             return
         self._offers.append(offer)
         if len(self._offers) == 1 or (len(self._offers) < _MAX_OFFERS and offer.outdates(self._offers[-2])):
@@ -298,27 +304,26 @@ class MoveRun:
         relay_name = next((session.relay_name for _, session in self.conversation.sessions), "")
         for call in self.conversation.calls:
             self._media.complete_move(call, relay_name)
-        for party in self.conversation.parties:
-            if party.is_local:  # restart the music on hold
-                self._bridges.uas_for_call_parking.continue_after_local_answer(party.dialog)
+            for observer in self._legs.client.observers:
+                observer.on_media_moved(call)
         self._scheduler.finish(self)
 
-    def _on_offer_failed(self, index: int, offer: MoveOffer) -> None:
+    def _on_offer_failed(self, index: int, offer: MoveOffer, result: Result) -> None:
         """Plan the next attempt. Meanwhile both parties use the old sessions, if those may still work."""
-        move, party = self._move, offer.recipient
-        is_glare = offer.status in GLARE_STATUSES and move.failures < MAX_GLARE_RETRIES
-        is_temporary = is_glare or (offer.status == NOT_DELIVERED and self._is_disconnected(party))
-        delay_ms = _GLARE_BACKOFF_MS[party.is_caller] if is_glare else 0
+        move, party = self._move, self.conversation.parties[index]
+        is_glare = result.outcome is Outcome.BUSY and move.failures < MAX_GLARE_RETRIES
+        is_temporary = is_glare or (result.outcome is Outcome.UNDELIVERABLE and self._is_disconnected(party))
+        delay_ms = round(result.retry_after_s * 1_000)
         if not is_temporary:
             delay_ms = _RETRY_DELAYS_MS[min(move.failures, len(_RETRY_DELAYS_MS) - 1)]
-            self._report_failure(party, offer.status)
+            self._report_failure(party, STATUS_TIMEOUT if result.outcome is Outcome.TIMED_OUT else result.status)
         move.failures += delay_ms > 0
-        move.failed_party, move.retry_at_ms = 1 << index, self._worker.wall_ms + delay_ms
+        move.failed_party, move.retry_at_ms = index + 1, self._worker.wall_ms + delay_ms
         sessions = self.conversation.sessions
-        should_return = not is_temporary and move.cause != SESSION_LOST and move.moved_parties == 1 << (1 - index)
+        should_return = not is_temporary and move.cause != SESSION_LOST and move.state == MoveState.of_only(1 - index)
         can_return = all(session.previous_relay and call.media_before_move for call, session in sessions)
-        if not can_return or (move.moved_parties and not should_return):
-            offer.roll_back()
+        if not can_return or (move.state != MoveState.NOT_STARTED and not should_return):
+            offer.undo(party)
             self._end_attempt(False)
             return
         for call, session in sessions:
@@ -334,11 +339,12 @@ class MoveRun:
         self._worker.log.warning("cannot move media", call_id=call.call_id, party=party.address, status=status)
         if status == STATUS_NO_SUCH_DIALOG:
             reason, epoch = EndReason.REINVITE_PING_TIMEOUT, call.sharing_tag_epoch()
-            self._bridges.in_dialog_sender.on_ping_status(party.reference, reason, epoch, status)
+            self._legs.client.on_ping_status(party.reference, reason, epoch, status)
 
-    def _on_returned(self, index: int, moved_before: int, offer: MoveOffer) -> None:
-        self._move.moved_parties = 0 if offer.is_accepted else moved_before
-        self._end_attempt(offer.is_accepted)
+    def _on_returned(self, index: int, state_before: int, offer: MoveOffer, result: Result) -> None:
+        has_returned = result.outcome is Outcome.ACCEPTED
+        self._move.state = MoveState.NOT_STARTED if has_returned else state_before
+        self._end_attempt(has_returned)
 
     def _end_attempt(self, may_give_up: bool, change: Callable[[Dialog], None] | None = None) -> None:
         self._move.reinviting_until_ms = 0

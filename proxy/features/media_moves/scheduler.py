@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.nat import host_of
 from proxy.dialog.view import DialogView
-from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media_moves.conversation import Conversation, leading_key
 from proxy.features.media_moves.move import MoveRun
@@ -47,11 +46,9 @@ def encode_check_request(call: DialogView, since_ms: int) -> tuple[bytes, bytes]
 class MoveScheduler(TimerOwner):
     """The queue of conversations whose relays are to be asked, or whose moves are to continue."""
 
-    def __init__(
-        self, bridges: BridgeManager, media: MediaAnchor, settings: MoveSettings, count_workers: Callable[[], int]
-    ) -> None:
-        self.bridges, self.media, self.settings = bridges, media, settings
-        self._worker, self._count_workers = bridges.worker, count_workers
+    def __init__(self, media: MediaAnchor, settings: MoveSettings, count_workers: Callable[[], int]) -> None:
+        self.media, self.settings = media, settings
+        self._worker, self._count_workers = media.worker, count_workers
         self._runs: dict[bytes, MoveRun] = {}
         self._queue: list[tuple[float, bytes]] = []  # a heap of due times and keys
         self._resumed_at: dict[bytes, float] = {}  # of the runs that await a response

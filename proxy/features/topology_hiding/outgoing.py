@@ -16,6 +16,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
+from proxy.dialog.timer_negotiation import parse_session_timer
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
@@ -36,7 +37,6 @@ from proxy.features.topology_hiding.external_headers import (
 )
 from proxy.features.topology_hiding.session_timers import (
     SESSION_REFRESH_METHODS,
-    parse_session_timer,
     rewrite_session_timer_headers_in_request,
 )
 from proxy.sip.header_ids import RECORD_ROUTE, VIA

@@ -3,8 +3,6 @@
 A leg has a session timer only if its party asks for one. If the party is the refresher, any
 re-INVITE or UPDATE that it sends refreshes the session. If this server is the refresher, it
 generates its own refresh requests.
-
-In other calls the parties refresh each other. This server only takes over where a transfer has made it the refresher.
 """
 
 from __future__ import annotations
@@ -13,25 +11,24 @@ from typing import Any, Final
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridged import find_other_dialog_of_bridge
-from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
 from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
     SessionTimer,
     decode_session_timer,
     decode_session_timers,
-    encode_session_timers,
-    session_timer_of,
+)
+from proxy.dialog.timer_negotiation import (
+    MIN_SESSION_EXPIRES_S,
+    TIMER_OPTION_TAG,
+    parse_session_timer,
+    store_session_timers,
 )
 from proxy.dialog.topology_hiding import TopologyHidingState, is_dialog_in_b2bua_mode
-from proxy.dialog.view import Party
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
-from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.header_ids import (
-    ALLOW,
     MIN_SE,
     P_ASSERTED_IDENTITY,
     REMOTE_PARTY_ID,
@@ -39,31 +36,11 @@ from proxy.sip.header_ids import (
     SESSION_EXPIRES,
     SUPPORTED,
 )
-from proxy.sip.headers import parse_expires, split_commas
+from proxy.sip.headers import split_commas
 from proxy.sip.message import Message
 
 ForwardingState = Any  # avoids a circular import
-_MIN_SESSION_EXPIRES_S: Final = 90  # §5
-_TIMER_OPTION_TAG: Final = b"timer"
 SESSION_REFRESH_METHODS: Final = ("INVITE", "UPDATE")
-
-
-def parse_session_timer(message: Message, local_ua_role: bytes) -> SessionTimer | None:
-    """Parse a message's Session-Expires, or return None.
-
-    `local_ua_role` is the `refresher` value that makes this server the refresher.
-    """
-    seconds, _, params = (message.header(SESSION_EXPIRES) or b"").partition(b";")
-    if not seconds.strip().isdigit():
-        return None
-    refresher = params.lower().replace(b" ", b"").partition(b"refresher=")[2][:3]
-    options = [value.lower() for value in message.values(SUPPORTED)]
-    supports_timers = not message.is_request or _TIMER_OPTION_TAG in options
-    refresh_method = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
-    # a shorter request gets 422; a response cannot be rejected
-    min_interval_s = 0 if message.is_request else _MIN_SESSION_EXPIRES_S
-    interval = max(parse_expires(seconds.strip()), min_interval_s)
-    return SessionTimer(interval, 0, refresh_method if refresher == local_ua_role or not supports_timers else b"")
 
 
 def strip_timer_headers(message: Message) -> HeaderLineChanges:
@@ -74,7 +51,7 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
     for header in (SUPPORTED, REQUIRE):
         for index in header_line_indexes(message, header):
             other_options = [
-                option for option in split_commas(message.value(index)) if option.lower() != _TIMER_OPTION_TAG
+                option for option in split_commas(message.value(index)) if option.lower() != TIMER_OPTION_TAG
             ]
             changes[index] = b", ".join(other_options) or None
     return changes
@@ -99,23 +76,14 @@ def rewrite_session_timer_headers_in_request(
     return strip_timer_headers(request), b"Supported: timer\r\n" + session
 
 
-def session_timer_headers_for_reinvite(party: Party) -> bytes:
-    """Return the session timer headers for a re-INVITE that this server generates.
-
-    A re-INVITE without them would turn the session timer off (RFC 4028 §7.2).
-    """
-    timer = session_timer_of(party)
-    return b"" if timer is None else b"Supported: timer\r\n" + timer.session_expires_line(b"uac", b"uas")
-
-
 def reject_if_session_interval_too_small(request: Message) -> None:
     """Reject a request with 422 if its Session-Expires is below the minimum (RFC 4028 §9).
 
     The rejection is raised as `RequestRejected`.
     """
     timer = parse_session_timer(request, b"uas")
-    if timer is not None and timer.interval_s < _MIN_SESSION_EXPIRES_S:
-        raise RequestRejected("Session Interval Too Small", 422, b"Min-SE: %d\r\n" % _MIN_SESSION_EXPIRES_S)
+    if timer is not None and timer.interval_s < MIN_SESSION_EXPIRES_S:
+        raise RequestRejected("Session Interval Too Small", 422, b"Min-SE: %d\r\n" % MIN_SESSION_EXPIRES_S)
 
 
 def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) -> None:
@@ -132,7 +100,7 @@ def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) 
     contact = b"" if forwarding_state.is_sender_unverified else remote_target(request)
     dialog.on_in_dialog_request(request)
     dialog.on_target_refresh(contact, sender_nat_address(contact, request, forwarding_state.source), b"", b"")
-    store_session_timers(forwarding_state.worker, dialog, {dialog.from_caller: timer})
+    store_session_timers(dialog, {dialog.from_caller: timer})
     raise RequestRejected("OK", 200, _granted_timer_headers(timer))
 
 
@@ -163,47 +131,19 @@ def negotiate_session_timers_in_2xx(
     responder_timer = parse_session_timer(response, b"uac")
     bridge = None if dialog is None else dialog.bridge
     if dialog is not None and bridge is None:
-        store_session_timers(worker, dialog, {from_caller: session_timer, not from_caller: responder_timer})
+        store_session_timers(dialog, {from_caller: session_timer, not from_caller: responder_timer})
     elif dialog is not None and bridge is not None:
         is_requester = bool(bridge.has_caller_left) != dialog.from_caller
         sender_timer, receiver_timer = (
             (session_timer, responder_timer) if is_requester else (responder_timer, session_timer)
         )
         assert worker.dialog_tracker is not None
-        _store_bridged_leg_session_timer(worker, dialog, sender_timer)
-        _store_bridged_leg_session_timer(
-            worker, find_other_dialog_of_bridge(worker.dialog_tracker, dialog), receiver_timer
-        )
+        _store_bridged_leg_session_timer(dialog, sender_timer)
+        _store_bridged_leg_session_timer(find_other_dialog_of_bridge(worker.dialog_tracker, dialog), receiver_timer)
     return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(session_timer)
 
 
-def on_2xx_to_own_reinvite(worker: WorkerContext, party: Party, response: Message) -> None:
-    """Start or restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
-    timer = session_timer_of(party)
-    session_timer = parse_session_timer(response, b"uac")
-    if timer is not None:
-        new_timer = timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)
-        store_session_timers(
-            worker, party.dialog, {party.is_caller: new_timer if timer.refresh_method else session_timer}
-        )
-    elif session_timer is not None and session_timer.refresh_method:
-        store_session_timers(worker, party.dialog, {party.is_caller: session_timer})
-
-
-def leave_refreshes_to_parties(worker: WorkerContext, calls: list[Dialog], request: Message, response: Message) -> None:
-    """Stop refreshing a call, or two bridged ones, if a relayed request and its 2xx have agreed on a session timer.
-
-    Otherwise this server's next refresh would relieve a party of refreshes that its peer is waiting for.
-    """
-    if not response.has(SESSION_EXPIRES) or _TIMER_OPTION_TAG not in map(bytes.lower, request.values(SUPPORTED)):
-        return
-    if any(is_dialog_in_b2bua_mode(call) for call in calls):  # the headers have not passed from end to end
-        return
-    for call in calls:
-        store_session_timers(worker, call, {True: None, False: None})
-
-
-def _store_bridged_leg_session_timer(worker: WorkerContext, dialog: Dialog | None, timer: SessionTimer | None) -> None:
+def _store_bridged_leg_session_timer(dialog: Dialog | None, timer: SessionTimer | None) -> None:
     """Store `timer` as the session timer of the one party that is left in the bridged call `dialog`.
 
     Outside B2BUA mode, only a timer that this server must refresh is stored.
@@ -211,41 +151,4 @@ def _store_bridged_leg_session_timer(worker: WorkerContext, dialog: Dialog | Non
     bridge = None if dialog is None else dialog.bridge
     must_refresh = timer is not None and timer.refresh_method
     if dialog is not None and bridge is not None and (must_refresh or is_dialog_in_b2bua_mode(dialog)):
-        store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
-
-
-def store_session_timers(worker: WorkerContext, dialog: Dialog, timers_by_leg: dict[bool, SessionTimer | None]) -> None:
-    """Store the session timers of a call's legs in its dialog record.
-
-    In `timers_by_leg`, the key True stands for the caller's leg and False for the callee's. A value
-    of None removes that leg's timer.
-    """
-
-    def edit(record: Dialog) -> bool:
-        timers = decode_session_timers(record.session_timer_state)
-        for party, timer in timers_by_leg.items():
-            timers.pop(party, None)
-            if timer is not None:
-                timers[party] = timer._replace(refreshed_at=worker.wall)
-        record.session_timer_state = encode_session_timers(timers)
-        record.flags = record.flags | FLAG_HAS_SESSION_TIMER if timers else record.flags & ~FLAG_HAS_SESSION_TIMER
-        if record.answered_ms:
-            record.next_check_at = next_dialog_timer_deadline(record, worker.wall, dialog.store.rules.timer_settings)
-        return True
-
-    if any(timers_by_leg.values()) or dialog.has_flag(FLAG_HAS_SESSION_TIMER):
-        dialog.update_or_retry(edit)
-
-
-def store_sent_sdp(party: Party, sdp: bytes) -> None:
-    """Store the SDP last sent to a party, so that a session refresh can repeat it.
-
-    See RFC 4028 §7.4. SDP sent to the caller is stored as the callee's SDP, and vice versa.
-    """
-
-    def assign(peer: Party) -> bool:
-        peer.sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
-        return True
-
-    if sdp and (party.dialog.has_flag(FLAG_HAS_SESSION_TIMER) or is_dialog_in_b2bua_mode(party.dialog)):
-        party.other.update(assign)
+        store_session_timers(dialog, {not bridge.has_caller_left: timer})

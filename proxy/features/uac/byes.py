@@ -47,8 +47,8 @@ class ByeSender(DialogClient):
         event = DialogEvent.LIFETIME_EXPIRED if reason == EndReason.LIFETIME_TIMEOUT else DialogEvent.ENDED_BY_SERVER
         if dialog.end(event, reason, 0, sends_byes=True):
             self.send_pending_byes(dialog)
-            if dialog.bridge_state or dialog.transfer_state:
-                self.bridged_calls.on_call_ended(dialog, reason)
+            for observer in self.observers:
+                observer.on_call_ended(dialog, reason)
         elif dialog.commit_failed:
             dialog.store.queue_commit_retry(partial(self.end_call, dialog, reason))
 

@@ -14,6 +14,7 @@ cdef class DialogRequest:
     cdef public Party recipient
     cdef public str method
     cdef public object cseq, attempt, content, on_status, on_response, on_undeliverable, on_no_response, digest_client
+    cdef public object next_cseq
 
 cdef class _RoutedRequest:
     cdef Party recipient
@@ -26,7 +27,7 @@ cdef class DialogClient:
     cdef readonly DialogTracker tracker
     cpdef Dialog load_owned_dialog(self, bytes key)
     cpdef Party load_owned_party(self, object reference)
-    cpdef send(self, DialogRequest request)
+    cpdef bint send(self, DialogRequest request) except -1
 
 cdef class _DialogTransactionUser(UacRequest):
     cdef DialogClient sender

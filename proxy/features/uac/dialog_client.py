@@ -22,8 +22,6 @@ from proxy.dialog.reachability import put_new_address
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.collaborators import BridgedCallHandler
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg, new_cnonce
 from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
@@ -33,6 +31,7 @@ from proxy.features.topology_hiding.b2bua_tags import (
     unmask_tags_in_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
+from proxy.features.uac.hooks import CallObservers
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.limits.counters import BYES_SENT_BY_SERVER
 from proxy.sip.address import Address
@@ -42,7 +41,6 @@ from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
 
 STATUS_OK = 200
-SESSION_UPDATE_METHODS = ("INVITE", "UPDATE")
 _BYE_TO_LOCAL_UAS_DELAY_S = 0.1
 
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
@@ -69,6 +67,7 @@ class DialogRequest:
         self.on_no_response: Callable[[bool], None] | None = None
         self.attempt = 0  # how often the same request has failed before
         self.digest_client: DigestClient | None = None  # set after a challenge
+        self.next_cseq: Callable[[], int] | None = None  # stores the CSeq after a challenge, if its sender tracks it
 
 
 class _RoutedRequest:
@@ -110,9 +109,9 @@ class DialogClient:
         return self.tracker.store.rules.timer_settings
 
     @property
-    def bridged_calls(self) -> BridgedCallHandler:
-        """The manager of transferred and parked calls, whose legs this server bridges as a B2BUA."""
-        return self.worker.features[CallTracker].bridged_calls
+    def observers(self) -> CallObservers:
+        """The features that attach to the events of calls."""
+        return self.worker.features[CallObservers]
 
     def load_owned_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is responsible."""
@@ -126,33 +125,32 @@ class DialogClient:
         dialog = self.load_owned_dialog(reference.dialog_key)
         return None if dialog is None else dialog.find_party(reference.callee_tag, reference.is_caller)
 
-    def send(self, request: DialogRequest) -> None:
-        """Send an in-dialog request, unless the same request already awaits a response."""
+    def send(self, request: DialogRequest) -> bool:
+        """Send an in-dialog request. Return False if the same request already awaits a response."""
         party, method = request.recipient, request.method
         if party.is_local:
             self._deliver_to_local_uas(request)
-            return
+            return True
         try:
             route = route_to_party(self.worker, party)
         except BadMessage:
             request.on_status(0)
-            return
+            return True
         if method == "OPTIONS" and route.closed_flow is None and route.nat_address != party.nat_address:
             # A binding remembers only its last few addresses, and may expire during the call.
             party.update(put_new_address, route.nat_address, route.socket, self.worker.wall_ms)
-        if request.content.body and method in SESSION_UPDATE_METHODS:  # continue its SDP session (RFC 3264 §8)
-            sdp = self.bridged_calls.sdp_to_send(party.reference, method, request.content.body)
-            request.content = replace(request.content, body=sdp)
         # at the highest CSeq, only the attempt tells a new transaction from a retransmission
         seed = via_branch_hash_input(party, method, request.cseq + (request.attempt if request.cseq == MAX_CSEQ else 0))
         routed = _RoutedRequest(request, route)
         client = _DialogTransactionUser(self.worker, method, seed, routed.build, request.on_status)
         client.sender, client.request, client.is_overdue = self, request, False
         client.on_undeliverable, client.is_destination_allowed = request.on_undeliverable, routed.may_go_to
-        if not client.is_in_flight:
-            if method == "BYE":
-                self.worker.counters.add(BYES_SENT_BY_SERVER, 1)
-            client.send_on_leg(route)
+        if client.is_in_flight:
+            return False
+        if method == "BYE":
+            self.worker.counters.add(BYES_SENT_BY_SERVER, 1)
+        client.send_on_leg(route)
+        return True
 
     def build_ack(self, party: Party, cseq: int, body: bytes) -> AckRequest | None:
         """Return the ACK for a party's 2xx, or None if the party's remote target is unknown."""
@@ -170,9 +168,12 @@ class DialogClient:
         """Deliver a request to this server itself, as the callee of a parked call. Its status is always 200."""
 
         def deliver() -> None:
-            self.bridged_calls.uas_for_call_parking.on_server_generated_request(
-                request.recipient, request.method, request.cseq, request.content.body, request.on_response
-            )
+            for observer in self.observers:
+                response = observer.on_local_request(
+                    request.recipient, request.method, request.cseq, request.content.body
+                )
+                if response is not None and request.on_response is not None:
+                    request.on_response(response)
             request.on_status(STATUS_OK)
 
         # Defer a BYE, so that another worker can resume the call until the earlier messages are
@@ -202,10 +203,10 @@ class DialogClient:
         if not digest_client.accept_challenge(response):
             self.worker.log.warning("gateway refuses our login", gateway=gateway.name, status=response.status)
             return False
-        if cseq := party.update(allocate_cseq):
+        if cseq := request.next_cseq() if request.next_cseq else party.update(allocate_cseq):
             again = DialogRequest(party, request.method, cseq, request.on_status, request.content, request.on_response)
             again.on_undeliverable, again.attempt = request.on_undeliverable, request.attempt
-            again.digest_client = digest_client
+            again.digest_client, again.next_cseq = digest_client, request.next_cseq
             self.send(again)
         return cseq is not None
 
@@ -213,7 +214,7 @@ class DialogClient:
 class OneShotCallback(TimerOwner):
     """A callback that runs only once, when a request gets its final response or when a timer expires."""
 
-    def __init__(self, callback: Callable[[], None] | None) -> None:
+    def __init__(self, callback: Callable[[], object] | None) -> None:
         self.callback = callback
 
     def on_final_status(self, status: int) -> None:

@@ -21,7 +21,7 @@ cdef class InDialogSender(ByeSender):
     @cython.locals(callee=Party, party=Party, method=str)
     cpdef bint _allocate_pings(self, Dialog dialog, list allowed, list pings) except -1
     @cython.locals(request=DialogRequest)
-    cdef _send_ping(self, Party party, str method, object cseq, object reason)
+    cdef _send_ping(self, Party party, object cseq, object reason)
     cdef _on_party_status(self, Party party, object reason, object sent_epoch, int status)
 
 @cython.final
@@ -30,3 +30,4 @@ cdef class _Ping:
     cdef Party party
     cdef object reason, sent_epoch
     cdef long long sent_at_ms
+    cdef bint is_overdue

@@ -7,16 +7,17 @@ receiver sees any duplicate as a retransmission.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
+from math import ceil
 
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
 from proxy.core.branch import STATUS_FLOW_FAILED
-from proxy.core.client_request import STATUS_TIMEOUT, noop_status_callback
+from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import find_closed_flow
 from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference
+from proxy.dialog.bridged import is_being_transferred
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import (
     confirm_dialog_without_ack,
@@ -35,9 +36,6 @@ from proxy.dialog.layout import (
     FLAG_OPTIONS_PING_CALLER,
     FLAG_USES_MEDIA_RELAY,
 )
-from proxy.dialog.local_requests import (
-    HeadersAndBody,
-)
 from proxy.dialog.outage import Outage
 from proxy.dialog.reachability import UNREACHABLE_FIELD, put_unreachable_since
 from proxy.dialog.replication_wait import RecentlySeenMessages
@@ -48,10 +46,11 @@ from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.move_state import is_reinviting
-from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
+from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
+from proxy.features.uac.leg import Legs
 from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -59,17 +58,10 @@ from proxy.versions.hlc import version_timestamp_ms
 
 DIALOG_GONE_STATUSES = frozenset({408, 481})
 _PING_481_DELAY_S = 0.75  # enough for one retransmission of a BYE
-STATUS_REQUEST_PENDING = 491
-GLARE_STATUSES = frozenset({STATUS_REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
-GLARE_RETRY_S = 5
+_REFRESH_RECHECK_S = 5  # a refresh is due again until it has a result, because its worker may crash
 _FLOW_FAILED_STATUSES = (STATUS_FLOW_FAILED, 480)  # from the proxy that held the connection to a phone
 # a node that runs a transfer changes its record every two or three seconds
 _PEER_TRANSFER_IDLE_TIMEOUT_MS = 5_000
-_END_REASON_BY_PING_METHOD = {
-    "OPTIONS": EndReason.PING_TIMEOUT,
-    "UPDATE": EndReason.PING_TIMEOUT,
-    "INVITE": EndReason.REINVITE_PING_TIMEOUT,
-}
 TIMEOUT_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 
 
@@ -115,7 +107,8 @@ class InDialogSender(ByeSender):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif dialog.transfer_state or is_parked_call_check_due(call, self.worker.wall):
             self._refresh_sessions_during_transfer(dialog)
-            self.bridged_calls.continue_transfer_or_parking(dialog)
+            for observer in self.observers:
+                observer.on_step_due(dialog)
         elif dialog.next_check_at <= self.worker.wall:
             self._send_due_pings(dialog)
         elif not dialog.bridge_state and self.tracker.store.is_split_brain():
@@ -155,7 +148,8 @@ class InDialogSender(ByeSender):
         if dialog.has_flag(FLAG_USES_MEDIA_RELAY) and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if dialog.bridge_state:
-            self.bridged_calls.on_call_ended(dialog, EndReason(dialog.end_reason))
+            for observer in self.observers:
+                observer.on_call_ended(dialog, EndReason(dialog.end_reason))
 
     # -- pings --------------------------------------------------------------------------------
 
@@ -167,7 +161,10 @@ class InDialogSender(ByeSender):
         pings: list[tuple[Party, str, int]] = []
         if dialog.update(self._allocate_pings, allowed, pings):
             for party, method, cseq in pings:
-                self._send_ping(party, method, cseq, _END_REASON_BY_PING_METHOD[method])
+                if method == "OPTIONS":
+                    self._send_ping(party, cseq, EndReason.PING_TIMEOUT)
+                else:
+                    self._refresh_session(party, method)
 
     def _allocate_pings(
         self, dialog: Dialog, allowed: list[tuple[bool, str]] | None, pings: list[tuple[Party, str, int]]
@@ -181,69 +178,53 @@ class InDialogSender(ByeSender):
                 method = due_keepalive_method(party, now, intervals)
                 if not method or (allowed is not None and (party.is_caller, method) not in allowed):
                     continue
-                if cseq := allocate_cseq(party):
-                    pings.append((party, method, cseq))
                 if method != "OPTIONS":
-                    restart_session_timer(party, now)
+                    pings.append((party, method, 0))
+                    restart_session_timer(party, now, _REFRESH_RECHECK_S)
+                elif cseq := allocate_cseq(party):
+                    pings.append((party, method, cseq))
         dialog.next_check_at = next_dialog_timer_deadline(dialog, now, intervals)
         return allowed is None or bool(pings)
 
     def _refresh_sessions_during_transfer(self, dialog: Dialog) -> None:
-        """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
-
-        They are needed because the transfer target may ring for minutes. A refresh by UPDATE can go
-        to either party. A refresh by re-INVITE could collide with the transfer's own re-INVITEs or
-        undo them. This method therefore never re-INVITEs the transferee, and leaves that to the
-        transfer. It re-INVITEs the transferor only while no other re-INVITE is pending.
-        """
+        """Send the session refreshes (RFC 4028) that fall due while a transfer target rings, which may take minutes."""
         state = dialog.transfer
         if state is None:
             return
         transferor = dialog.party(state.transferor_endpoint(dialog.key))
-        transferee, timer = transferor.other, session_timer_of(transferor)
-        allowed = [(transferee.is_caller, "UPDATE")]
-        if transferee.is_billing_gateway():
-            allowed.append((transferee.is_caller, "OPTIONS"))  # the evidence for rule R32
-        if (
-            timer is not None
-            and state.has_transferor_and_transferee
-            and timer.refresh_or_bye_due_at <= self.worker.wall
-        ):
-            allowed.append((transferor.is_caller, "UPDATE"))
-            if (
-                state.step == STEP_CALLING_TARGET
-                and not self.bridged_calls.get_or_create_transfer(dialog.key).is_hold_reinvite_pending
-            ):
-                allowed.append((transferor.is_caller, "INVITE"))
+        methods = ("UPDATE", "INVITE") if state.step == STEP_CALLING_TARGET else ("UPDATE",)
+        allowed = [(transferor.other.is_caller, "OPTIONS")] * transferor.other.is_billing_gateway()  # for rule R32
+        for party in (transferor.other,) if state.has_transferor_left else (transferor, transferor.other):
+            timer = session_timer_of(party)
+            if timer is not None and timer.refresh_or_bye_due_at <= self.worker.wall and not state.is_call_ending:
+                allowed += [(party.is_caller, method) for method in methods]
         self._send_due_pings(dialog, allowed)
 
-    def _send_ping(self, party: Party, method: str, cseq: int, reason: EndReason) -> None:
+    def _send_ping(self, party: Party, cseq: int, reason: EndReason) -> None:
         ping = _Ping(self, party, reason)
-        request = DialogRequest(party, method, cseq, ping.on_status)
+        request = DialogRequest(party, "OPTIONS", cseq, ping.on_status)
         request.on_undeliverable, request.on_no_response = ping.on_undeliverable, ping.on_no_response
-        if method == "OPTIONS" or self._prepare_session_refresh(request):
-            self.worker.counters.add(DIALOG_PINGS, 1)
-            self.send(request)
+        self.worker.counters.add(DIALOG_PINGS, 1)
+        self.send(request)
 
-    def _prepare_session_refresh(self, request: DialogRequest) -> bool:
-        """Add the session timer and the SDP to a ping by re-INVITE or UPDATE. Return False if it has to wait."""
-        party, dialog = request.recipient, request.recipient.dialog
-        headers, sdp = session_timer_headers_for_reinvite(party), b""
+    def _refresh_session(self, party: Party, method: str) -> None:
+        """Send a session refresh, or a ping by re-INVITE."""
+        dialog, has_timer = party.dialog, session_timer_of(party) is not None
+        reason = EndReason.REINVITE_PING_TIMEOUT if method == "INVITE" else EndReason.PING_TIMEOUT
         # In bridged calls the last SDP is known only for legs with a session timer (`store_sent_sdp`).
-        if request.method == "INVITE" and (headers or not dialog.bridge_state):
-            # a refresh would undo a move of the media, or a transfer
-            if is_reinviting(dialog) or (dialog.bridge_state and self.bridged_calls.is_being_transferred(dialog.key)):
-                self._on_refresh_result(party.reference, noop_status_callback, STATUS_REQUEST_PENDING)
-                return False
-            sdp = party.other.sdp
-        if request.method == "INVITE" and not sdp:  # it would solicit an unwanted offer
-            request.method = "UPDATE" if headers else "OPTIONS"
-        request.content = HeadersAndBody(headers, sdp)
-        if headers:
-            request.on_status = partial(self._on_refresh_result, party.reference, request.on_status)
-        if request.method != "OPTIONS" and not party.is_local:
-            request.on_response = self.bridged_calls.make_session_refresh_callback(party.reference)
-        return True
+        may_reinvite = method == "INVITE" and (has_timer or not dialog.bridge_state)
+        leg = self.worker.features[Legs].leg(party.reference)
+        is_changing = may_reinvite and (is_reinviting(dialog) or is_being_transferred(self.tracker, dialog))
+        if is_changing or leg.state is not LegState.IDLE:  # that request, perhaps by another worker, refreshes too
+            return
+        if has_timer or (may_reinvite and party.other.sdp):
+            ping = _Ping(self, party, reason)
+            change = Change(None, ping.on_result, on_overdue=ping.on_overdue)
+            change.prefers_update, change.waits_out_glare = not (may_reinvite and party.other.sdp), False
+            self.worker.counters.add(DIALOG_PINGS, 1)
+            leg.modify(change)
+        elif cseq := party.update(allocate_cseq):
+            self._send_ping(party, cseq, reason)
 
     def on_ping_status(self, reference: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the final status of a ping or a session refresh. See `_on_ping_result` for `sent_epoch`."""
@@ -296,7 +277,7 @@ class InDialogSender(ByeSender):
         elif is_grace_period_over(party):
             self._on_ping_result(reference, reason, sent_epoch, STATUS_TIMEOUT)
         elif not self._is_pinged_continuously(party) and (cseq := party.update(allocate_cseq)):
-            self._send_ping(party, "OPTIONS", cseq, reason)
+            self._send_ping(party, cseq, reason)
 
     def _is_pinged_continuously(self, party: Party) -> bool:
         """Return True if each ping to a party is followed by another before it times out."""
@@ -304,26 +285,18 @@ class InDialogSender(ByeSender):
         is_frequent = self.timer_settings.options_ping_interval_s <= self.worker.transaction_layer.transaction_timeout_s
         return is_frequent and party.dialog.has_flag(flag) and not party.dialog.transfer_state
 
-    def _on_refresh_result(self, reference: CallPartyReference, on_status: Callable[[int], None], status: int) -> None:
-        """Handle the final status of a session refresh (RFC 4028), and pass it to `on_status`.
-
-        A 491 or 500 means that the refresh collided with another request (glare), so a retry is
-        scheduled.
-        """
+    def _schedule_refresh(self, party: Party, delay_s: int) -> None:
+        """Store when the next refresh is due; 0 means after half the session interval."""
 
         def schedule_retry(party: Party) -> bool:
-            is_recorded = restart_session_timer(party, self.worker.wall, GLARE_RETRY_S)
+            is_recorded = restart_session_timer(party, self.worker.wall, delay_s)
             party.dialog.next_check_at = next_dialog_timer_deadline(party.dialog, self.worker.wall, self.timer_settings)
             return is_recorded and party.dialog.is_live
 
-        if status in GLARE_STATUSES and (party := self.load_owned_party(reference)) is not None:
-            party.update_or_retry(schedule_retry)
-        on_status(status)
+        party.update_or_retry(schedule_retry)
 
     def _on_ping_result(self, party: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
-
-        If the pinged party is a transferor, the call continues without that party.
 
         `sent_epoch` detects a failover since the ping was sent. It is the value that the epoch of
         the call's sharing tag had then; the epoch changes whenever another node becomes active for
@@ -346,14 +319,7 @@ class InDialogSender(ByeSender):
             status != STATUS_NO_SUCH_DIALOG or not self._on_481_while_peer_unreachable(dialog, to_caller)
         ):
             return  # the peer may have received the response, or may know why the dialog is gone
-        transfer_state = dialog.transfer
-        if (
-            transfer_state is not None
-            and bool(transfer_state.transferor_is_caller) == to_caller
-            and not transfer_state.cancels_on_transferor_hangup
-        ):
-            self.bridged_calls.get_or_create_transfer(key).on_transferor_hung_up()
-        else:
+        if not [observer for observer in self.observers if observer.on_party_lost(dialog.party(party))]:
             self.end_call(dialog, reason)
 
     def _on_481_while_peer_unreachable(self, dialog: Dialog, to_caller: bool) -> bool:
@@ -412,6 +378,7 @@ class _Ping:
     def __init__(self, sender: InDialogSender, party: Party, reason: EndReason) -> None:
         self.sender, self.party, self.reason = sender, party, reason
         self.sent_epoch, self.sent_at_ms = party.dialog.sharing_tag_epoch(), sender.worker.wall_ms
+        self.is_overdue = False
 
     def on_status(self, status: int) -> None:
         dialog = self.sender.load_owned_dialog(self.party.dialog.key)
@@ -425,3 +392,17 @@ class _Ping:
         self.sender._on_ping_unanswered(
             self.party.reference, self.reason, self.sent_epoch, self.sent_at_ms, has_timed_out
         )
+
+    def on_overdue(self) -> None:
+        self.is_overdue = True
+        self.on_no_response(False)
+
+    def on_result(self, result: Result) -> None:
+        if result.outcome is not Outcome.ACCEPTED and (party := self.sender.load_owned_party(self.party.reference)):
+            self.sender._schedule_refresh(party, ceil(result.retry_after_s))
+        if result.outcome is Outcome.UNDELIVERABLE:
+            self.on_undeliverable()
+        elif result.outcome is Outcome.TIMED_OUT and self.is_overdue:
+            self.on_no_response(True)
+        else:
+            self.on_status(result.status)

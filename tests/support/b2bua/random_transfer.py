@@ -202,10 +202,9 @@ class RandomTransfer(BlindTransfer):
     def assert_nothing_is_left(self) -> None:
         """Assert that the worker holds no transfer state and has logged no error."""
         world = self.world
-        assert (world.bridged_calls.transfers, world.bridged_calls.channel_to_own_policy.handlers_by_via_branch) == (
-            {},
-            {},
-        )
+        legs = world.bridged_calls.legs
+        assert world.bridged_calls.transfers == legs.loopback.handlers_by_via_branch == {}
+        assert legs.exchanges == legs.invitations == legs.acks == {}
         assert world.transaction_and_timer_counts() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]
 

@@ -375,8 +375,8 @@ class Flow:
             if bridged_calls is None
             else [
                 bridged_calls.transfers,
-                bridged_calls.reinvites_for_target_sdp_offer,
-                bridged_calls.channel_to_own_policy.handlers_by_via_branch,
+                bridged_calls.legs.exchanges,
+                bridged_calls.legs.loopback.handlers_by_via_branch,
             ]
         )
         transfer_count = sum(map(len, registries))
@@ -495,7 +495,7 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     for spec in fields(part):
         value = getattr(part, spec.name)
         if spec.name == "unknown_optional_fields":  # these are binary, and have their own tests
-            value = [field for field in value if field[0] not in (b"branches", b"response")]
+            value = [field for field in value if field[0] not in (b"branches", b"response", b"solicited")]
         if not value or spec.name in OMITTED_FIELDS:
             continue
         if spec.name.endswith("_ms"):

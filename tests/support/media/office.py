@@ -94,7 +94,7 @@ class Office:
         self._client.set_relays({0: relays})
         self.media, defaults = MediaAnchor(worker, self._client), MediaSettings()
         settings = MoveSettings(defaults.move_calls, defaults.move_timeout, defaults.move_rate)
-        self.moves = MoveScheduler(self.world.bridged_calls, self.media, settings, lambda: 1)
+        self.moves = MoveScheduler(self.media, settings, lambda: 1)
         self.media.on_move_requested = self._check_media
         install_media_anchoring(worker, self.media)
 

@@ -258,6 +258,7 @@ def test_transferor_is_put_on_hold_if_transferee_rejects_reconnect(tmp_path):
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, MUSIC)
     harness.answer(harness.target, status=486)
+    harness.answer(harness.transferor, build_sdp(5000, more="a=inactive"))  # the next offer has waited for the hold
     harness.answer(harness.transferor, build_sdp(5000))
     harness.answer(harness.carrier, status=488)
     assert media_of(harness.transferor.last("ACK").body) == media_of(hold_sdp_for(build_sdp(5000)))
@@ -280,6 +281,7 @@ def test_call_ends_if_transferor_rejects_reconnect(tmp_path):
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, MUSIC)
     harness.answer(harness.target, status=486)
+    harness.answer(harness.transferor, build_sdp(5000, more="a=inactive"))  # the next offer has waited for the hold
     assert harness.transferor.last("INVITE").body == b""
     harness.answer(harness.transferor, status=488)
     assert media_of(harness.transferor.last("INVITE").body) == media_of(CARRIER_SDP)
@@ -410,7 +412,7 @@ def test_first_party_gets_ack_before_bye(tmp_path):
     assert harness.received_methods(harness.first) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.first, harness.first.reply(200, "BYE"))
     harness.advance(100)
-    assert not harness.world.bridged_calls.channel_to_own_policy.handlers_by_via_branch
+    assert not harness.world.bridged_calls.legs.loopback.handlers_by_via_branch
 
 
 def test_replacement_worker_accepts_answer_of_second_party(tmp_path):

@@ -24,6 +24,7 @@ from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
 from tests.support.recorded import recorded_section
+from tests.support.sizes import sized
 
 RECORDING = Path(__file__).with_name("random_transfers.txt")
 POLICIES = [
@@ -182,7 +183,7 @@ def received_lines(harness):
             yield f"{name} <- {summary}" + (f" x{count}" if count > 1 else "")
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", sized(SEEDS, full=range(5_000)))
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     rng, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
     harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, rng)
@@ -191,7 +192,7 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
     peers = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
     assert all(peers.values())
-    assert not harness.world.bridged_calls.reinvites_for_target_sdp_offer, "no offer request is left over"
+    assert not harness.world.bridged_calls.legs.exchanges, "no request is left over"
     assert all(peers.get(other, name) == name for name, other in peers.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
     relay = harness.relays and harness.relays.relay
@@ -200,7 +201,7 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     lines = [f"event: {step}" for step in steps] + [*received_lines(harness)]
     lines += [f"relay: {command}" for command in commands]
     actual = "\n".join(lines)
-    assert actual == recorded_section(request, RECORDING, f"seed {seed:03}", actual)
+    assert seed not in SEEDS or actual == recorded_section(request, RECORDING, f"seed {seed:03}", actual)
     for _ in range(5):  # from here on no phone sends anything
         harness.world.wait(50)
         NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()

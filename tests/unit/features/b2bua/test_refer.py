@@ -5,7 +5,7 @@ import pytest
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.features.b2bua.refer import ReferTarget, parse_refer_to, transferee_name_addr
-from proxy.features.b2bua.reinvite import update_remote_target
+from proxy.features.uac.remote_target import update_remote_target
 from proxy.registrar.domains import Domains
 from proxy.sip.message import Message, parse
 from tests.support.calls.bench import request
@@ -65,7 +65,7 @@ def test_identity_of_transferee_shown_to_target(is_caller, to, name):
     record = DialogRecord(b"x\0a", from_uri=b"sip:alice@example.com", to_uri=b"sip:bob@example.com")
     record.mangled_from_uri = b"sip:anonymous@example.com"
     record.callees = [Leg(b"b")]
-    assert transferee_name_addr(refer(to=to), record, CallPartyReference(record.key, b"", b"b", is_caller)) == name
+    assert transferee_name_addr(to, record, CallPartyReference(record.key, b"", b"b", is_caller)) == name
 
 
 PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.0.2"

@@ -13,6 +13,7 @@ from proxy.dialog.bridge import (
     STEP_REINVITING_TRANSFEREE,
     STEP_TRANSFER_FAILED,
 )
+from proxy.dialog.bridged import is_being_transferred
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.states import DialogEvent, EndReason
@@ -333,7 +334,7 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     harness, call = complete_transfer(tmp_path)
     bridged_calls, third = harness.world.bridged_calls, harness.target
-    other = bridged_calls.find_dialog_bridged_to(call).key
+    other = bridged_calls.find_dialog_bridged_to(call)
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (
         STEP_CALLING_TARGET,
@@ -344,6 +345,6 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
         STEP_TRANSFER_FAILED,
     ):
         assert bridged_calls.get_or_create_transfer(call.key).set_transfer_state_fields(step=step)
-        assert bridged_calls.is_being_transferred(other) == (
+        assert is_being_transferred(bridged_calls.dialog_tracker, other) == (
             step in (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
         )

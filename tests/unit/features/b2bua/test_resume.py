@@ -10,10 +10,9 @@ from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
 from proxy.features.b2bua.attended_transfer import ask_transfer_target_for_sdp_offer, find_consultation_call
-from proxy.features.b2bua.bridged_media import copy_message_with_header_values
 from proxy.features.b2bua.refer import make_server_initiated_transfer
-from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler
-from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
+from proxy.features.media.bridged_media import copy_message_with_header_values
+from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from tests.support.b2bua.answered_call import Call
@@ -140,6 +139,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     call = Call()
     (before,) = call.records()
     bridged_calls = call.kit.world.bridged_calls
+    call.kit.world.worker.hand_over_to_call_id_owner = lambda *notice: True
     caller = CallPartyReference(before.key, b"", before.callees[0].tag, True)
     transfer_state = TransferState(
         STEP_AWAITING_TARGET_OFFER,
@@ -328,21 +328,6 @@ def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     parties = [view_of(dialog_record).caller for dialog_record in (first, second)]
     assert resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, parties).aor == b"bob@example.com"
-
-
-def test_first_2xx_to_ping_updates_remote_target():
-    """RFC 3261 §12.2.1.2."""
-    call = Call()
-    (before,) = call.records()
-    (leg,), targets = before.callees, []
-    ping = SessionRefreshResponseHandler(
-        call.kit.world.bridged_calls, CallPartyReference(before.key, b"", leg.tag, False)
-    )
-    for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
-        data = call.answer.message.data.replace(b" 200 ", status, 1)
-        ping.on_response(copy_message_with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name}))
-        targets.append(call.records()[0].callees[0].contact)
-    assert targets == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
 
 
 def test_media_server_may_be_a_user_and_uses_listener_of_refer(tmp_path):

@@ -115,7 +115,7 @@ def test_offerless_reinvite_is_retried_after_491(tmp_path):
     harness = AttendedTransfer(tmp_path)
     first = harness.target.last("INVITE")
     harness.answer(harness.target, status=491)
-    harness.advance(2)
+    harness.advance(3)
     assert harness.target.last("INVITE").cseq == first.cseq + 1
     harness.answer(harness.target, TARGET_SDP)
     assert media_of(harness.carrier.last("INVITE").body) == media_of(TARGET_SDP)

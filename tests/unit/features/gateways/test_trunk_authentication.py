@@ -418,12 +418,12 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     plan = make_server_initiated_transfer(leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge")
     assert bridged_calls.load_dialog(key).update(lambda record: not store_transfer_state(record, plan))
     transfer = bridged_calls.get_or_create_transfer(key)
-    transfer.request_transferee_offer(lambda sdp, offer: None)
+    transfer.request_transferee_offer(lambda result: None)
     (first,) = requests(kit.world.collect_sent_messages())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     lines = b"Content-Type: application/sdp\r\n"
     offer = build_response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
     assert kit.world.deliver(offer, second.to) == []
-    assert transfer.send_ack_with_sdp_answer(b"v=0", lambda: None)
+    assert transfer.answer_transferee(b"v=0", lambda: None)
     (ack,) = requests(kit.world.collect_sent_messages(), "ACK")
     assert ack.message.cseq == second.message.cseq == first.message.cseq + 1

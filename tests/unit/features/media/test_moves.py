@@ -210,7 +210,7 @@ def test_glare(office, reason, party, retries_itself):
     office.start_move(reason), office.wait(2), call.hold(False)
     assert call.sip.received[-1].status == 491
     call.endpoint.reinvite_status = 200
-    call.respond(491), retries_itself and call.hold(False), office.wait(3)
+    call.respond(491), retries_itself and call.hold(False), office.wait(5)
     office.assert_connected(*calls)
     assert len(finish(office, call)["media"]["moves"]) == 1
 

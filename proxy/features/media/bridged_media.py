@@ -23,19 +23,20 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     CallPartyReference,
 )
+from proxy.dialog.bridged import find_other_dialog_of_bridge, find_transferee
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.leg_sdp import TransferableLegs
-from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
-from proxy.features.b2bua.stored_transfer import find_transferee
-from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.view import Party
 from proxy.features.media.anchoring import (
     MediaAnchor,
     is_media_anchored,
     load_media_session,
 )
 from proxy.features.media.commands import RelayLeg
+from proxy.features.media.leg_sdp import TransferableLegs
 from proxy.features.media.profiles import MEDIA_PROFILES, MediaProfile, is_websocket, profile_of_sdp
-from proxy.features.media.receiving_leg import ReceivingLeg, RelayHop, produce_sdp
+from proxy.features.media.receiving_leg import RelayHop
+from proxy.features.media.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media.session import Link, PartySdp
 from proxy.sip.address import Address, parse_address, parse_hostport_with_uri_params
 from proxy.sip.header_ids import FROM, TO
@@ -44,27 +45,19 @@ from proxy.sip.sdp_streams import fit_streams
 
 # steps in which the transferee exchanges SDP with the transfer target
 _STEPS_WITH_TARGET_SDP: Final = (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET)
-RewrittenMessageCallback = Callable[[Message], None]
 
 
-def hops_to_party(worker: WorkerContext, dialog: Dialog, own_tag: bytes, uses_link: bool) -> list[RelayHop]:
-    """Return the relay, if any, between this server, which uses `own_tag` in `dialog`, and the party of that call.
+def hops_to_party(worker: WorkerContext, party: Party, uses_link: bool) -> list[RelayHop]:
+    """Return the relay, if any, between this server and a party.
 
     With `uses_link` False, the SDP is exchanged with the other original party of the same call.
     """
+    dialog, own_tag = party.dialog, party.other.tag
     if not has_media_relay(dialog):
         return []
     store_media_relay_sdp_origins(dialog)
     link = _build_link(worker, dialog, own_tag, _find_future_peer(worker, dialog)) if uses_link else None
     return [RelayHop(dialog, link, None)]
-
-
-def receive_through_relay(
-    worker: WorkerContext, dialog: Dialog, response: Message, callback: RewrittenMessageCallback, uses_link: bool = True
-) -> None:
-    """Pass a party's response to this server's request through its call's relay, if any, on to `callback`."""
-    receiver = ReceivingLeg(hops_to_party(worker, dialog, response.from_tag, uses_link), None, None)
-    produce_sdp(worker, receiver, response, lambda produced: callback(produced or response))
 
 
 def sdp_after_relay(dialog: Dialog, party: CallPartyReference) -> bytes:
@@ -91,7 +84,7 @@ def move_link(
 
 def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPartyReference | None) -> Link:
     """Describe the leg `tag` of a call, which leads to `peer` in another call; None means music or hold."""
-    peer_call = peer and worker.features[CallTracker].bridged_calls.load_dialog(peer.dialog_key)
+    peer_call = None if peer is None else _tracker_of(worker).get_dialog(peer.dialog_key)
     is_separate = False
     if (dialog.caller if tag == dialog.caller.tag else dialog.caller.other).is_in_call:
         profile, state = (
@@ -129,8 +122,8 @@ def parse_stored_address(stored_address: bytes) -> Address | None:
 
 def _find_future_peer(worker: WorkerContext, dialog: Dialog) -> CallPartyReference | None:
     """Return the party in another call with which a transfer is connecting the party of `dialog`, if any."""
-    bridged_calls = worker.features[CallTracker].bridged_calls
-    partner, bridge = bridged_calls.find_dialog_bridged_to(dialog), dialog.bridge
+    tracker = _tracker_of(worker)
+    partner, bridge = find_other_dialog_of_bridge(tracker, dialog), dialog.bridge
     transfer_key = b"" if bridge is None else bridge.transfer_dialog_key  # set if this is the target's call
     for item in (dialog, partner):
         state = None if item is None else item.transfer
@@ -140,7 +133,7 @@ def _find_future_peer(worker: WorkerContext, dialog: Dialog) -> CallPartyReferen
             transfer_key = state.target_call_key
         elif state is not None and state.step == STEP_TRANSFER_FAILED and partner is not None:
             return partner.recipient().reference
-    transfer_call = bridged_calls.load_dialog(transfer_key) if transfer_key else None
+    transfer_call = tracker.get_dialog(transfer_key) if transfer_key else None
     state = None if transfer_call is None else transfer_call.transfer
     return None if transfer_call is None or state is None else find_transferee(transfer_call, state)
 
@@ -164,6 +157,24 @@ class BridgedLegs(TransferableLegs):
                 link = _build_link(self.worker, call, call.party(party).other.tag, peer)
                 hops.append(RelayHop(call, link, partial(_with_dialog_tags, call)))
         return hops if message.is_request else hops[::-1]
+
+
+def find_transferable_legs(worker: WorkerContext, dialog: Dialog) -> TransferableLegs:
+    """Return the legs of an in-dialog request. `dialog` is the one in which it arrived, or the one bridged to that."""
+    tracker = _tracker_of(worker)
+    bridge, partner = dialog.bridge, find_other_dialog_of_bridge(tracker, dialog)
+    if bridge is None or partner is None:
+        return TransferableLegs(worker, tracker, dialog, (dialog, dialog))
+    sender, receiver = dialog, partner
+    if bool(bridge.has_caller_left) == dialog.from_caller:
+        partner.from_caller = not partner.from_caller
+        sender, receiver = partner, dialog
+    return BridgedLegs(worker, tracker, dialog, (sender, receiver))
+
+
+def _tracker_of(worker: WorkerContext) -> DialogTracker:
+    assert worker.dialog_tracker is not None
+    return worker.dialog_tracker
 
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:

@@ -13,15 +13,16 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.sdp_origin import (
+from proxy.dialog.view import Party
+from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.receiving_leg import CallLegs, MessageEditor, ReceivingLeg
+from proxy.features.media.sdp_origin import (
     has_server_sent_sdp,
     read_stream_outline,
     rewrite_sdp_origin,
     store_media_relay_sdp_origins,
     store_stream_outline,
 )
-from proxy.features.media.anchoring import load_media_session
-from proxy.features.media.receiving_leg import CallLegs, MessageEditor, ReceivingLeg
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
@@ -50,7 +51,7 @@ def _continue_session(tracker: DialogTracker, receiver: CallPartyReference, mess
     return message if sdp == extract_sdp(message) else copy_message_with_sdp(message, sdp)
 
 
-def on_message_from_leg(tracker: DialogTracker, sender: CallPartyReference, message: Message) -> None:
+def on_message_from_leg(sender: Party, message: Message) -> None:
     """Store the m= lines of a party's request or response, for the SDP that it gets next."""
     sdp = extract_sdp(message)
     # an INVITE without SDP counts too, because its response is not an answer
@@ -60,10 +61,8 @@ def on_message_from_leg(tracker: DialogTracker, sender: CallPartyReference, mess
         or not (sdp or (message.is_request and message.method == "INVITE"))
     ):
         return
-    if (dialog := tracker.get_dialog(sender.dialog_key)) is not None:
-        store_stream_outline(
-            dialog, sender, PARTY_REQUEST if message.is_request else PARTY_RESPONSE, outline_streams(sdp)
-        )
+    name = PARTY_REQUEST if message.is_request else PARTY_RESPONSE
+    store_stream_outline(sender.dialog, sender.reference, name, outline_streams(sdp))
 
 
 def _streams_of_leg(dialog: Dialog, party: CallPartyReference) -> bytes:
@@ -92,7 +91,8 @@ class TransferableLegs(CallLegs):
     def route_message(self, message: Message, address: Address | None) -> ReceivingLeg:
         """Note the sender's m= lines, and return the leg that gets the message."""
         sender, receiver = self.parties if message.is_request else self.parties[::-1]
-        on_message_from_leg(self.tracker, sender, message)
+        if (party := self.tracker.find_party(sender)) is not None:
+            on_message_from_leg(party, message)
         if extract_sdp(message) and (current := self.tracker.get_dialog(receiver.dialog_key)) is not None:
             store_media_relay_sdp_origins(current)
         return ReceivingLeg(self.list_relay_hops(message), address, session_of(self.tracker, receiver))

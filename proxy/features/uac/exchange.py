@@ -1,0 +1,259 @@
+"""One offer/answer exchange of a `Leg`: every re-INVITE and UPDATE that this server originates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from proxy.constants import reason_phrase
+from proxy.core.client_request import STATUS_TIMEOUT
+from proxy.dialog.cseq_shift import last_sent_cseq
+from proxy.dialog.local_requests import B2BUA_ALLOW_LINE, HeadersAndBody
+from proxy.dialog.timer_negotiation import build_session_timer_headers
+from proxy.dialog.view import Party
+from proxy.features.uac.change import Change, LegState, Outcome, Result
+from proxy.features.uac.dialog_client import DialogRequest, via_branch_hash_input
+from proxy.features.uac.glare import MAX_GLARE_RETRIES, MAX_GLARE_WAIT_S, glare_delay_s
+from proxy.features.uac.sdp_path import SdpPath
+from proxy.sip.message import Message
+from proxy.sip.sdp import extract_sdp
+from proxy.transaction.layer import Transaction
+from proxy.transaction.timers import TimerOwner
+
+if TYPE_CHECKING:
+    from proxy.features.uac.leg import Leg
+
+# Each duration gets a timer queue that the event loop scans for ever, so a random delay is put together from these.
+_DELAY_STEPS_MS: Final = (1_000, 100, 10)
+
+
+class Exchange(TimerOwner):
+    """A `Change` from its turn until it has its result and its ACK; it is then `LegState.IDLE`."""
+
+    def __init__(self, leg: Leg, party: Party, change: Change) -> None:
+        self._leg, self._worker, self.change = leg, leg.worker, change
+        self._party = party  # the last snapshot, from which an ACK can be built even after the record has gone
+        self.state, self.cseq = LegState.IDLE, 0
+        self.result = Result(Outcome.NOT_SENT)
+        self.deferred: list[Callable[[], object]] = []  # called after the result
+        self._method = "UPDATE" if change.prefers_update else "INVITE"
+        self._sent_sdp = b""
+        self._response: Message | None = None
+        self._retries = self._timer_id = self._delay_ms = 0
+        self._waited_s = 0.0
+
+    def _enter(self, state: LegState) -> None:
+        """Change the state, and start a watchdog, because an abandoned transaction reports nothing."""
+        self.state, self._timer_id, layer = state, self._timer_id + 1, self._worker.transaction_layer
+        if state in (LegState.PENDING, LegState.AWAITING_ANSWER):
+            layer.timers.start(self._worker.now, layer.transaction_timeout_s, self, self._timer_id)
+
+    def _reload_party(self) -> bool:
+        """Read the party again. Return False if its call has ended."""
+        party = self._leg.party
+        self._party = party or self._party
+        return party is not None and party.dialog.is_live
+
+    # -- the request ------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Pass the SDP along its path and send the request. After a crash, repeat it with the stored CSeq."""
+        change, self._response = self.change, None
+        self._enter(LegState.PENDING)
+        if not self._reload_party() or not change.step.may_send():
+            self._report(Result(Outcome.NOT_SENT))
+            return
+        self.cseq = stored_cseq = 0 if self._retries else change.step.load()
+        if stored_cseq or self._reserve_cseq():
+            # An unchanged SDP refreshes a session (RFC 4028 §7.4); an UPDATE needs none.
+            sdp = change.sdp if change.sdp is not None else b"" if self._method == "UPDATE" else self._party.other.sdp
+            change.path.to_party(self._party, self._method, sdp, partial(self._send, stored_cseq > 0))
+
+    def _reserve_cseq(self) -> int:
+        """Allocate and store a CSeq. Return 0 if the exchange ends instead, or restarts after a failed write."""
+        self._reload_party()
+        cseq = self._leg.allocate_cseq(self._party, asks_for_offer=self.change.sdp == b"")
+        if cseq and self.change.step.store(cseq):
+            self.cseq = cseq
+            return cseq
+        if cseq or self._party.dialog.commit_failed:
+            self._party.dialog.store.queue_commit_retry(self._restart)
+        else:
+            self._report(Result(Outcome.NOT_SENT))
+        return 0
+
+    def _restart(self) -> None:
+        if self.state is not LegState.IDLE:
+            self.start()
+
+    def _send(self, is_repeated: bool, sdp: bytes) -> None:
+        if self.state is not LegState.PENDING:
+            return
+        if not self._reload_party() or (not sdp and self.change.sdp != b"" and self._method == "INVITE"):
+            self._report(Result(Outcome.NOT_SENT))
+            return
+        is_overtaken = not is_repeated and self.cseq != last_sent_cseq(self._party)  # while a relay had the SDP
+        if is_overtaken and not self._reserve_cseq():
+            return
+        self._sent_sdp = self._leg.continue_session(self._method, sdp)
+        if not self._leg.client.send(self._build_request()):
+            self.abandon()  # the same request is in flight, and reports its result
+
+    def _build_request(self) -> DialogRequest:
+        party = self._party
+        headers = B2BUA_ALLOW_LINE if party.dialog.has_bridge_state() else b""
+        content = HeadersAndBody(headers + build_session_timer_headers(party) + self.change.headers, self._sent_sdp)
+        request = DialogRequest(party, self._method, self.cseq, self._on_status, content, self._on_response)
+        request.on_undeliverable = partial(self._report, Result(Outcome.UNDELIVERABLE))
+        request.on_no_response, request.next_cseq = self._on_no_response, self._reserve_cseq
+        return request
+
+    def _find_transaction(self) -> Transaction | None:
+        seed = via_branch_hash_input(self._party, self._method, self.cseq)
+        branch = self._worker.branch_and_route_signer.via_branch_for_own_request(seed)
+        return self._worker.transaction_layer.find_client_transaction(branch, self._method)
+
+    def abandon(self) -> None:
+        """End the exchange without a result."""
+        self.deferred.clear()
+        self._close()
+
+    def suspend(self) -> None:
+        """Abandon the exchange and its transaction, so that the stored step can be repeated later."""
+        if transaction := self._find_transaction():
+            self._worker.transaction_layer.abandon_transaction(transaction)
+        self.abandon()
+
+    # -- the response -----------------------------------------------------------------------------
+
+    def _on_no_response(self, has_timed_out: bool) -> None:
+        if has_timed_out:
+            self._report(Result(Outcome.TIMED_OUT))
+        elif self.state is LegState.PENDING and self.change.on_overdue is not None:
+            self.change.on_overdue()
+
+    def _on_response(self, response: Message) -> bool:
+        """Handle each copy of the final response. Return True if the transaction's own ACK does not fit."""
+        is_new, self._response = self._response is None or self._response.status >= 300, response
+        if response.status >= 300 or self._party.is_local:
+            return False
+        has_new_contact = is_new and self._leg.apply_2xx(response, self._sent_sdp)
+        if self._method != "INVITE" or self._leg.repeat_ack(self.cseq):
+            return True
+        if self._sent_sdp or not extract_sdp(response):
+            return has_new_contact and self._leg.send_ack(self._leg.party or self._party, self.cseq, b"")
+        if self.state is not LegState.PENDING:
+            self._answer_if_unwanted()
+        return True
+
+    def _on_status(self, status: int) -> None:
+        response = self._response
+        if self.state is not LegState.PENDING:
+            return
+        if response is None:
+            outcome = Outcome.ACCEPTED if status == 200 else Outcome.REJECTED  # by this server itself
+            is_late = status in (0, STATUS_TIMEOUT)
+            self._report(Result(Outcome.TIMED_OUT) if is_late else Result(outcome, status, reason_phrase(status)))
+        elif status >= 300:
+            self._on_rejected(response)
+        elif self._reload_party():
+            self.change.path.from_party(self._party, response, self._sent_sdp != b"", partial(self._accept, response))
+        else:
+            self._accept(response, extract_sdp(response))
+
+    def _accept(self, response: Message, relayed_sdp: bytes) -> None:
+        self._report(Result(Outcome.ACCEPTED, response.status, response.reason, extract_sdp(response), relayed_sdp))
+
+    def _on_rejected(self, response: Message) -> None:
+        change = self.change
+        delay_s = glare_delay_s(self._worker.branch_and_route_signer, self._party, response, self._retries)
+        self._retries, self._waited_s = self._retries + 1, self._waited_s + delay_s
+        may_wait = change.waits_out_glare and self._retries <= MAX_GLARE_RETRIES and self._waited_s <= MAX_GLARE_WAIT_S
+        if delay_s and may_wait:
+            self._enter(LegState.BACKING_OFF)
+            self._delay_ms = round(delay_s * 100) * 10
+            self._wait_for_retry()
+            if change.on_postponed is not None:
+                change.on_postponed()
+            return
+        if self._sent_sdp:
+            change.path.roll_back(self._party)
+        outcome = Outcome.BUSY if delay_s else Outcome.REJECTED
+        self._report(Result(outcome, response.status, response.reason, retry_after_s=delay_s))
+
+    def _wait_for_retry(self) -> None:
+        step_ms = next(step for step in _DELAY_STEPS_MS if step <= self._delay_ms)
+        self._delay_ms -= step_ms
+        self._worker.transaction_layer.timers.start(self._worker.now, step_ms / 1_000, self, self._timer_id)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Retry after glare, or end an exchange that nothing else will end."""
+        if timer != self._timer_id:
+            return
+        if self.state is LegState.BACKING_OFF:
+            (self._wait_for_retry if self._delay_ms else self.start)()
+        elif self.state is LegState.AWAITING_ANSWER:
+            self._close()
+        elif self._response is None and self._find_transaction() is not None:
+            self._enter(LegState.PENDING)
+        else:
+            self._report(Result(Outcome.TIMED_OUT))
+
+    def _report(self, result: Result) -> None:
+        if self.state is not LegState.PENDING:
+            return
+        self.result, on_result = result, self.change.on_result
+        if result.sdp and self.change.sdp == b"":
+            self._enter(LegState.AWAITING_ANSWER)
+            on_result(result)
+            self._run_deferred()
+            if self._leg.open_offer is result:
+                self._answer_if_unwanted()
+        else:
+            self._close(partial(on_result, result))
+
+    def _close(self, on_closed: Callable[[], object] | None = None) -> None:
+        self._enter(LegState.IDLE)
+        self.change = Change(self.change.sdp, ignore_result)  # the transaction must not keep the feature's objects
+        self._leg.remove_exchange(self)
+        if on_closed is not None:
+            on_closed()
+        self._run_deferred()
+        self._leg.start_next_exchange()
+
+    def _run_deferred(self) -> None:
+        callbacks, self.deferred = self.deferred, []
+        for callback in callbacks:
+            callback()
+
+    # -- the answer to the party's offer ----------------------------------------------------------
+
+    def answer(self, sdp: bytes, path: SdpPath, on_done: Callable[[], object]) -> None:
+        """Send the ACK with an answer, which holds the party if `sdp` is empty, and then call `on_done`."""
+
+        def send(answer: bytes) -> None:
+            self._reload_party()
+            if self.change.step.store_answer(answer) or self.change.step.is_abandoned():
+                self._leg.send_ack(self._party, self.cseq, answer)
+            self._close(on_done)
+
+        self._enter(LegState.PENDING)
+        self.change.on_result = lambda _: on_done()
+        is_live = self._reload_party()
+        sdp = sdp or self._leg.hold_sdp(self._party, self.result.sdp)
+        path.to_party(self._party, "ACK", sdp, send) if is_live else send(sdp)
+
+    def _answer_if_unwanted(self) -> None:
+        """Hold a party whose offer no feature will answer, because every 2xx needs an ACK (RFC 3261 §13.2.2.4)."""
+        if self._response is None:
+            return
+        if self.state is LegState.IDLE:
+            self._reload_party()
+            self._leg.send_ack(self._party, self.cseq, self._leg.hold_sdp(None, extract_sdp(self._response)))
+        elif not self._reload_party() or self.change.step.is_abandoned():
+            self.answer(b"", self.change.path, ignore_result)
+
+
+def ignore_result(result: object = None) -> None:
+    """Do nothing; this is the callback of a feature that needs no result."""
