@@ -1,20 +1,18 @@
 """Makes each kind of write through the provisioning API and checks its effect with SIP requests.
 
-The node that receives the write must show the effect at once. The others are polled until they do.
+Every node must show the effect as soon as the response has arrived.
 """
 
 from __future__ import annotations
 
 import hashlib
 import select
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.api_client import ApiClient
-from loadtests.nodes.servers import wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import ReceivedSipMessage
@@ -55,8 +53,6 @@ class ProvisioningEndToEndTest:
 
     def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
         self.api, self.nodes = api, nodes
-        # seconds from each response to its effect on a peer
-        self.propagation_delays_s: list[float] = []
         self._exit_stack = ExitStack()
         names = ("caller", "alice", "bob", "north", "south")
         self.phones = {name: self._exit_stack.enter_context(Phone(name, nodes[0])) for name in names}
@@ -148,14 +144,9 @@ class ProvisioningEndToEndTest:
         self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "third")
 
     def _expect_on_all_nodes(self, expected: object, probe: Callable[..., object], *values: str) -> None:
-        started_at = time.monotonic()
-        first, *peers = self.nodes
-        result = probe(first, *values)
-        assert result == expected, (probe.__name__, values, result, expected)
-        for peer in peers:
-            has_effect = lambda: probe(peer, *values) == expected  # noqa: B023, E731
-            assert wait_until(has_effect, WAIT_TIMEOUT_S, 0.25), (peer, probe.__name__, values, expected)
-            self.propagation_delays_s.append(time.monotonic() - started_at)
+        for node in reversed(self.nodes):
+            result = probe(node, *values)
+            assert result == expected, (node, probe.__name__, values, result, expected)
 
     def _can_register(self, node: Address, aor: str, password: str) -> bool:
         status = self._register(node, aor, password)

@@ -19,6 +19,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -35,6 +36,7 @@ from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_a
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
+from workers.control.api.openapi import PENDING_HEADER
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 _CLIENT_PACKAGE: Final = "sipherd_client"
@@ -49,6 +51,10 @@ expected-statuses = ["400", "401", "404", "405", "413", "422"]
 
 class OpenApiGeneratedClient(ApiClient):
     """Sends requests through the package that openapi-python-client generates."""
+
+    def __init__(self, port: int) -> None:
+        super().__init__(port)
+        self.write_durations_s: list[float] = []
 
     def request(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> ApiResponse:
         name, *segments = path.split("/")
@@ -65,7 +71,11 @@ class OpenApiGeneratedClient(ApiClient):
         with package.AuthenticatedClient(
             url, API_BEARER_TOKEN, raise_on_unexpected_status=True, verify_ssl=False, httpx_args=no_proxy
         ) as client:
+            started_at = time.monotonic()
             response = module.sync_detailed(*segments, client=client, **body_arguments)
+        if method != "GET":
+            self.write_durations_s.append(time.monotonic() - started_at)
+        assert PENDING_HEADER not in response.headers, (method, path, response.headers[PENDING_HEADER])
         parsed = response.parsed and response.parsed.to_dict()
         return ApiResponse(response.status_code, parsed, dict(response.headers))
 
@@ -122,6 +132,7 @@ def run_two_node_cluster(directory: Path, urls: list[str]) -> Iterator[tuple[Api
     )
     with first, second:
         wait_for(api.is_up)
+        wait_for(lambda: all(node.ctl("cluster_status").get("Failover", {}).get("ready") for node in (first, second)))
         yield api, [first, second]
 
 
@@ -145,7 +156,7 @@ def run_checks_on_database(
                 assert client.request_and_assert_status(200, "GET", "users") == api.request_and_assert_status(
                     200, "GET", "users"
                 )
-                report[f"{layout}_peer_delay_max_s"] = round(max(effects.propagation_delays_s), 2)
+                report[f"{layout}_write_max_s"] = round(max(client.write_durations_s), 2)
                 if layout == "shared":
                     report["requests"], is_conforming = run_schemathesis(api, directory, args)
                     check_result = nodes[0].run_command("db", "check", "-c", str(nodes[0].config_path))

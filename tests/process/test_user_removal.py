@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -77,19 +78,21 @@ def test_remove_user_with_a_shared_database(pair, shared_url):
     assert_alice_is_gone(one, other)
 
 
-def test_remove_user_does_not_wait_for_row_replication(pair, tmp_path):
+def test_removed_user_is_denied_before_the_row_is_replicated(pair, tmp_path):
     urls = [f"sqlite:///{tmp_path}/{name}.db" for name in ("one", "other")]
     one, other = start_cluster(pair, urls, "provisioned = true")
     wait_for(lambda: "provisioned" in (tmp_path / "one.db").read_text("latin-1"))
     storage = one.children()["storage"]
     os.kill(storage, signal.SIGSTOP)  # holds the deleted row back from the other database
-    try:
-        run_db_command(one, "remove-user")
-        assert_alice_is_gone(other)
-        assert list_subscribers(urls[1]) == ["alice@example.com"]
-    finally:
-        os.kill(storage, signal.SIGCONT)
-    wait_for(lambda: list_subscribers(urls[1]) == [])
+    with ThreadPoolExecutor() as pool:
+        removal = pool.submit(run_db_command, one, "remove-user")
+        try:
+            assert_alice_is_gone(other)
+            assert list_subscribers(urls[1]) == ["alice@example.com"]
+        finally:
+            os.kill(storage, signal.SIGCONT)
+        removal.result()
+    assert list_subscribers(urls[1]) == [], "the command waits for the row"
     assert_alice_is_gone(one, other)
 
     run_db_command(one, "add-user", "new")

@@ -23,6 +23,7 @@ from workers.clusterer.dialog_peers import DialogSyncStatusPublisher
 from workers.clusterer.message_relays import DatabaseSyncRelay, HistoryEventForwarder
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
+from workers.clusterer.peer_commands import PeerCommandRelay
 from workers.clusterer.poller import ZmqEpollPoller
 from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.report import ClusterStatusReporter
@@ -131,6 +132,7 @@ class ClustererProcess:
         self.relay_for_provisioning_messages = DatabaseSyncRelay(self.cluster_topology)
         self.relay_for_history_events = HistoryEventForwarder(self.cluster_topology)
         self.credential_invalidator = CredentialCacheInvalidator(self.cluster_topology)
+        self.peer_commands = PeerCommandRelay(self.cluster_topology)
         self.publisher_of_dialog_sync_state = DialogSyncStatusPublisher(self.cluster_topology)
         self.acked_position = AckedPositionPublisher(self.cluster_topology)
         self.clusters_by_id = self.cluster_topology.clusters
@@ -289,6 +291,7 @@ class ClustererProcess:
         now = monotonic_ms()
         if now >= self.next_tick_at:
             self.tick(now)
+        self.peer_commands.tick(now)
         self.send_frames()
         self.acked_position.publish()
         # wake the readers of changes received from peers
@@ -409,6 +412,7 @@ class ClustererProcess:
             self.relay_for_provisioning_messages.send,
             self.relay_for_history_events.send,
             self.credential_invalidator.send,
+            self.peer_commands.send,
             self.node_list_loader.on_query_result,
         )
         if not any(handler(message) for handler in handlers):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Final
 
@@ -24,6 +25,12 @@ def normalize_phone_number(text: str) -> str:
         digits = re.sub(r"\D", "", text).lstrip("0")
         return digits if len(digits) >= _MIN_SEARCH_DIGITS else ""
     return ""
+
+
+def is_spaced_term(words: Sequence[object]) -> bool:
+    """Return True if several words of a command line can be one search term: a phone number, or a node."""
+    text = " ".join(map(str, words))
+    return len(words) > 1 and _PHONE_NUMBER_PATTERN.fullmatch(text.removeprefix("node ")) is not None
 
 
 def matches_phone_number(user_at_domain: bytes, phone_number: str) -> bool:

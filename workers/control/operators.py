@@ -17,6 +17,8 @@ from workers.settings.control import ManagementAccount
 
 _PEER_CREDENTIALS: Final = struct.Struct("iII")  # PID, UID, GID
 _URI_PASSWORD: Final = re.compile(r"((?:sips?:|://)[^:@\s]{0,256}:)[^@\s]{1,256}@", re.IGNORECASE)
+CLUSTER_INTERFACE: Final = "cluster"
+SOCKET_INTERFACE: Final = "socket"
 MAX_AUDITED_CHARACTERS: Final = 1_000  # of one value
 
 
@@ -27,6 +29,11 @@ class Operator(NamedTuple):
     source: str  # an IP address, or the PID of a local client
     interface: str
     may_change: bool = True
+
+    @property
+    def is_peer(self) -> bool:
+        """True if another node of the cluster has forwarded the request."""
+        return self.interface == CLUSTER_INTERFACE
 
     def audit(self, log: Log, action: str, result: object, parameters: Mapping[str, object] | None = None) -> None:
         """Log a change or an attempt at one. The parameters come last, because a long line is cut off."""
@@ -40,7 +47,7 @@ def identify_local_operator(connection: socket.socket) -> Operator:
     """Return the system user at the other end of a Unix socket."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
     pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
-    return Operator(_find_user_name(uid), f"pid:{pid}", "socket")
+    return Operator(_find_user_name(uid), f"pid:{pid}", SOCKET_INTERFACE)
 
 
 @lru_cache(256)  # the lookup may go to a directory server

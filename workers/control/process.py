@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import os
 import socket
 from functools import partial
@@ -22,8 +23,10 @@ from workers.control.child_processes import CommandResponseBody, ForkedProcessRu
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
-from workers.control.operators import Operator, identify_local_operator
+from workers.control.operators import CLUSTER_INTERFACE, SOCKET_INTERFACE, Operator, identify_local_operator
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PEER_NODE_MEMBER, RUNNING_SETTINGS_METHOD
+from workers.settings.reloadable import restart_only_settings
 from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
@@ -39,6 +42,7 @@ _MAX_LOGGED_REQUEST_BYTES: Final = 80
 MAX_RESPONSE_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
 CONNECTION_IDLE_TIMEOUT_S: Final = 300.0
 SHUTDOWN_GRACE_S: Final = 2.0  # time to finish pending requests at shutdown
+_PEER_MARK: Final = f'"{PEER_NODE_MEMBER}":'.encode()
 _PARSE_ERROR: Final = -32_700
 _INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
@@ -157,6 +161,9 @@ class JsonRpcServer:
         )
         self.child_process_runner = ForkedProcessRunner(process_context)
         self.child_process_runner.servers_to_close_in_child.append(self.connections)
+        # Separate slots, because this node's commands may all be waiting for a peer that waits for this node.
+        self._peer_command_runner = ForkedProcessRunner(process_context)
+        self._peer_command_runner.servers_to_close_in_child = self.child_process_runner.servers_to_close_in_child
         process_context.reload_prepare_callback = lambda _: self._on_reload
 
     def _on_reload(self) -> None:
@@ -191,8 +198,11 @@ class JsonRpcServer:
         """Return the response to a request line, or b"" for a notification or blank line."""
         if self._can_run_without_fork(line):
             return self._execute_line(line, operator)
+        if APPLY_PROVISIONING_METHOD.encode() in line and operator.interface == SOCKET_INTERFACE:
+            importlib.import_module("workers.control.api.peers")  # once, instead of in every fork
+        runner = self._peer_command_runner if _PEER_MARK in line else self.child_process_runner
         try:
-            return await self.child_process_runner.run_in_child_process(partial(self._execute_line, line, operator))
+            return await runner.run_in_child_process(partial(self._execute_line, line, operator))
         except asyncio.CancelledError:
             self._audit_interruption(line, operator)
             raise
@@ -256,10 +266,11 @@ class JsonRpcServer:
         """Run one JSON-RPC request and return its response, or b"" for a notification."""
         if not _is_request(request):
             return _encode_line(_error_response(None, _INVALID_REQUEST, "Invalid Request"))
-        request_id = request.get("id")
+        request_id, pending = request.get("id"), list[str]()
         try:
-            result = self.commands.call_as(operator, request["method"], request.get("params", {}))
-            response = _encode_line({"jsonrpc": "2.0", "result": result, "id": request_id})
+            result = self._call(request, operator, pending)
+            notes = {"pending": pending} if pending else {}
+            response = _encode_line({"jsonrpc": "2.0", "result": result, "id": request_id, **notes})
         except CommandError as error:
             response = _encode_line(_error_response(request_id, error.code, str(error), error.advice))
         except SipherdError as error:
@@ -271,6 +282,21 @@ class JsonRpcServer:
             response = _encode_line(_error_response(request_id, INTERNAL_ERROR, f"Internal error: {error!r}"))
         self._process_context.waker_for_table_change_readers.wake_readers()
         return response if "id" in request else b""
+
+    def _call(self, request: dict[str, Any], operator: Operator, pending: list[str]) -> Any:
+        """Run a request. The clusterer and the command line use the socket for more than commands."""
+        method, params = request["method"], request.get("params", {})
+        if operator.interface != SOCKET_INTERFACE:
+            return self.commands.call_as(operator, method, params, pending)
+        if PEER_NODE_MEMBER in request:
+            operator = Operator(str(request.get("operator")), f"node:{request[PEER_NODE_MEMBER]}", CLUSTER_INTERFACE)
+        elif method == RUNNING_SETTINGS_METHOD:
+            return restart_only_settings(self._process_context.config)
+        if method != APPLY_PROVISIONING_METHOD:
+            return self.commands.call_as(operator, method, params, pending)
+        from workers.control.api.peers import ClusterProvisioner  # imports SQLAlchemy
+
+        return ClusterProvisioner(self._process_context, self.commands).on_request(params, operator.is_peer, pending)
 
 
 def _is_request(request: Any) -> bool:

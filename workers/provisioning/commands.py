@@ -5,20 +5,25 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from proxy.errors import SipherdError
+from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.csv_import import CsvImport
 from workers.provisioning.store import ChangedRecords, aors_of
+from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.setup import filter_writable_database_urls
 from workers.storage.subscribers import SubscriberWriteResult
 
 _MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
+_MAX_USERS_CONFIRMED: Final = 50
 
-CommandSender = Callable[[Config, str, dict[str, str]], None]
+# Returns the JSON-RPC response, or None if the server is not running.
+CommandSender = Callable[[Config, str, dict[str, Any]], dict[str, Any] | None]
 
 
 def add_user(config: Config, send: CommandSender, user: str, read_password: Callable[[], str]) -> None:
@@ -34,7 +39,7 @@ def add_user(config: Config, send: CommandSender, user: str, read_password: Call
             print(f"{outcome}.")
     with suppress(SipherdError):  # the user is stored, even if this account may not read the table `domain`
         if not subscribers.read_served_domains(config, config.storage.sql_urls[0]).is_local_host(domain.encode()):
-            _warn(f"domain {domain} is not served; {subscribers.UNSERVED_DOMAIN_REMEDY}")
+            warn(f"domain {domain} is not served; {subscribers.UNSERVED_DOMAIN_REMEDY}")
 
 
 def remove_user(config: Config, send: CommandSender, user: str) -> None:
@@ -59,7 +64,7 @@ def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[
     except SipherdError as error:
         raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
     for warning in records.warnings():
-        _warn(warning)
+        warn(warning)
     with _changing(config, send) as changes:
         for url in filter_writable_database_urls(config.storage.sql_urls):
             database = f"database {config.storage.urls.index(url)}"
@@ -70,7 +75,8 @@ def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[
             print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
 
 
-def _warn(warning: str) -> None:
+def warn(warning: str) -> None:
+    """Print a warning of the command line."""
     print(f"sipherd: warning: {warning}.", file=sys.stderr)
 
 
@@ -90,3 +96,18 @@ def _changing(config: Config, send: CommandSender) -> Iterator[ChangedRecords]:
             send(config, "auth_drop", params)
         for aor in aors_of(changes.released_addresses, config):
             send(config, "ul_rm", {"table_name": "location", "aor": aor})
+        if drops and config.cluster.is_clustering_enabled:
+            # Rows are replicated in no particular order, so a sample shows whether a large import has arrived.
+            sample = CommittedChange(
+                changed=list(islice(changed, _MAX_USERS_CONFIRMED)), removed=list(changes.removed_users)
+            )
+            send(config, APPLY_PROVISIONING_METHOD, sample.model_dump())
+
+
+def apply_on_all_nodes(config: Config, send: CommandSender, change: CommittedChange) -> None:
+    """Have the running server put a change into effect in the whole cluster. Raise SipherdError if it fails."""
+    response = send(config, APPLY_PROVISIONING_METHOD, change.model_dump())
+    if response is None and config.cluster.is_clustering_enabled:
+        warn("not in effect on every node: this node's server is not running, so it cannot tell the others")
+    elif response is not None and "error" in response:
+        raise SipherdError(f"the change is stored, but not yet in effect: {response['error']['message']}")

@@ -49,6 +49,7 @@ class ChangedRecords:
     released_addresses: set[tuple[str, str]] = field(default_factory=set)
     addresses_to_hang_up: set[tuple[str, str]] = field(default_factory=set)
     table: str = ""  # a table that the server keeps in memory as a whole
+    record_ids: set[str] = field(default_factory=set)  # those that an API request has named
 
 
 def aors_of(addresses: Iterable[tuple[str, str]], config: Config) -> set[str]:

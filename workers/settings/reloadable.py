@@ -52,7 +52,12 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
-    """Return an error message for each setting that `config` changes although it cannot be changed without a restart.
+    """Return an error message for each setting that `config` changes although that needs a restart."""
+    return [f"{name} {_RESTART_REQUIRED_TEXT}" for name in list_restart_settings(old, config)]
+
+
+def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
+    """Return the settings that `config` changes although they cannot be changed without a restart.
 
     `old` holds the running server's values, as returned by `restart_only_settings`. In a live
     upgrade, they come from another sipherd version.
@@ -70,12 +75,19 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | old_tables.keys())
     changed = [name for name in names if tables.get(name) != old_tables.get(name)]
-    return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}] {_RESTART_REQUIRED_TEXT}" for name in changed] + [
-        f"[{section}] {name} {_RESTART_REQUIRED_TEXT}"
+    return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}]" for name in changed] + [
+        f"[{section}] {_name_as_written(section, name, config)}"
         for section, values in now.items()
         for name, value in values.items()
         if name in old.get(section, {}) and _setting_changed(name, old[section][name], value, getattr(config, section))
     ]
+
+
+def _name_as_written(section: str, name: str, config: Config) -> str:
+    """Return the name of a changed setting. The first token starts the API, whichever setting has it."""
+    if (section, name) == ("control", "api_token") and name not in config.control.model_fields_set:
+        return "whether there is a token for the REST API"
+    return name
 
 
 def _setting_changed(name: str, old: Any, new: Any, section: object) -> bool:

@@ -47,6 +47,7 @@ _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
 _RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
 BROADCAST_NODE_ID: Final = 0
+LOCAL_CHANGE_NOTICE: Final = 0  # in place of a peer's ID: a request waits until the peers have its rows
 # Every batch from a peer changes the database, so each scan would find the tables worth reading.
 _SCAN_DELAY_WHILE_COPYING_S: Final = 10.0
 _BULK_CHANGE_RECORDS: Final = 200
@@ -141,7 +142,7 @@ class ProvisioningSyncThread:
         self._table_names_hash = table_names_hash(tables)
         self._next_table_scan_at = self._next_data_hash_broadcast_at = 0.0
         self._sync_pass_by_peer: dict[int, _SyncPass] = {}
-        self._last_scan_duration_s = self._next_sync_pass_at = 0.0
+        self._last_scan_duration_s = self._next_sync_pass_at = self._earliest_scan_at = 0.0
         # By node: both root hashes when the peer had nothing new, and the time until which it is
         # not queried.
         self._sync_backoff_by_peer: dict[int, tuple[int, int, float]] = {}
@@ -238,6 +239,7 @@ class ProvisioningSyncThread:
                 self._has_caught_up_with_peer = False
             previous_duration_s, self._last_scan_duration_s = self._last_scan_duration_s, time.monotonic() - now
             scan_duration_s = min(previous_duration_s or self._last_scan_duration_s, self._last_scan_duration_s)
+            self._earliest_scan_at = now + 2 * scan_duration_s
             self._next_table_scan_at = now + max(
                 _MIN_TABLE_SCAN_INTERVAL_S, _SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
             )
@@ -256,6 +258,9 @@ class ProvisioningSyncThread:
             self._on_message(*self._peer_message_queue.get(timeout=max(wait_s, 0.0)))
 
     def _on_message(self, node: int, message: bytes) -> None:
+        if node == LOCAL_CHANGE_NOTICE:
+            self._next_table_scan_at = min(self._next_table_scan_at, self._earliest_scan_at)
+            return
         try:
             kind, table_names_hash, content = decode_database_sync_message(message)
         except ValueError as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -28,10 +30,7 @@ class ProvisioningChangeNotAppliedError(Exception):
 
 
 class ProvisioningChangeApplier(CommandGroup):
-    """Makes a provisioning change take effect once it has been committed to the database.
-
-    It updates the caches of this node and asks the other cluster nodes to update theirs.
-    """
+    """Makes a provisioning change take effect on this node, once it has been committed to the database."""
 
     def __init__(self, process_context: ChildProcessContext, commands: CommandRegistry) -> None:
         super().__init__(process_context)
@@ -41,13 +40,31 @@ class ProvisioningChangeApplier(CommandGroup):
         """Apply committed provisioning changes and wait until every worker of this node uses them.
         Raise ProvisioningChangeNotAppliedError if that fails.
         """
-        try:
+        with self._applying():
             if changes.table:
                 self._reload_table(changes.table)
             if changes.changed_users_and_aliases or changes.removed_users:
                 self._invalidate_cached_users(changes)
+            for aor in aors_of(changes.released_addresses, self._process_context.config):
+                self._remove_bindings(aor)
+
+    def end_calls(self, changes: ChangedRecords) -> None:
+        """End the calls that a change asks for. Raise ProvisioningChangeNotAppliedError if that fails."""
+        with self._applying():
             if aors := aors_of(changes.addresses_to_hang_up, self._process_context.config):
                 UserCallTerminator(self._process_context).end_calls(aors)
+
+    def notify_peers(self, changes: ChangedRecords) -> None:
+        """Tell the peers to update their caches. This also reaches one that is unreachable now, or an older version."""
+        if changes.table:
+            self._notify_peers("", "", False, changes.table)
+        for user, domain in changes.changed_users_and_aliases | changes.removed_users:
+            self._notify_peers(user, domain, (user, domain) in changes.removed_users)
+
+    @contextmanager
+    def _applying(self) -> Iterator[None]:
+        try:
+            yield
         except CommandError as error:
             raise ProvisioningChangeNotAppliedError(str(error)) from None
         finally:
@@ -56,7 +73,6 @@ class ProvisioningChangeApplier(CommandGroup):
 
     def _reload_table(self, table: str) -> None:
         process_context = self._process_context
-        self._notify_peers("", "", False, table)
         if table in _RELOAD_COMMAND_BY_TABLE:
             self._control_command_registry.call(_RELOAD_COMMAND_BY_TABLE[table], {})
             # The command can return for an older load. After the first round the first worker has
@@ -75,10 +91,6 @@ class ProvisioningChangeApplier(CommandGroup):
             apply_credential_invalidation(
                 self._process_context, CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0)
             )
-        for aor in aors_of(changes.released_addresses, self._process_context.config):
-            self._remove_bindings(aor)
-        for user, domain in names:
-            self._notify_peers(user, domain, (user, domain) in changes.removed_users)
 
     def _remove_bindings(self, aor: str) -> None:
         try:

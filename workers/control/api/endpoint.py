@@ -7,6 +7,7 @@ runs in a fork, so that `/health`, `/metrics` and commands never wait for the AP
 from __future__ import annotations
 
 import asyncio
+import re
 import textwrap
 from collections.abc import Sequence
 from functools import partial
@@ -18,7 +19,7 @@ import orjson
 from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
-from workers.control.api.openapi import JSON_CONTENT_TYPE, PROBLEM_CONTENT_TYPE, build_document
+from workers.control.api.openapi import JSON_CONTENT_TYPE, PENDING_HEADER, PROBLEM_CONTENT_TYPE, build_document
 from workers.control.api.record_reader import RecordReader
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.child_processes import ForkedProcessRunner
@@ -138,7 +139,11 @@ class ApiEndpoint(HttpCommandEndpoint):
             self._audit(request, operator, "unknown")
             problem = ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
             return _json_response(problem.status, orjson.dumps(problem.to_problem_json()))
-        return _json_response(HTTPStatus(int(output[:3])), output[3:])
+        pending, _, document = output[3:].partition(b"\n")
+        response = _json_response(HTTPStatus(int(output[:3])), document)
+        return (
+            response._replace(headers=(*response.headers, (PENDING_HEADER, pending.decode()))) if pending else response
+        )
 
     async def _read_record(self, request: h11.Request) -> bytes:
         """Return the encoded response to a plain GET of one record; empty if the request needs a fork of its own."""
@@ -184,14 +189,15 @@ class ApiEndpoint(HttpCommandEndpoint):
     def _execute(self, request: h11.Request, body: bytes) -> bytes:
         """Handle an API request in the forked process and return the encoded response.
 
-        The result is the three-digit HTTP status code, followed directly by the JSON body.
+        The result is the three-digit HTTP status code, the value of `PENDING_HEADER`, a newline and the JSON body.
         """
         target = _resolve_api_path_or_raise_404(request)
         handler = RequestHandler(
             self._process_context, self._commands, self._write_lock_fd, target, self._read_databases
         )
         status, document = handler.handle(request, body)
-        return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
+        pending = re.sub(r"[^ -~]", "?", "; ".join(handler.pending)).encode()
+        return b"%d%b\n%b" % (status, pending, b"" if document is None else orjson.dumps(document))
 
 
 def _list_batch_ids(body: bytes) -> list[dict[str, str]]:

@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
-from workers.control.api.activation import ProvisioningChangeApplier, ProvisioningChangeNotAppliedError
+from workers.control.api.activation import ProvisioningChangeNotAppliedError
+from workers.control.api.peers import ClusterProvisioner
 from workers.control.api.requests import (
     ResolvedApiPath,
     WriteRequest,
@@ -65,7 +66,8 @@ class RequestHandler:
     ) -> None:
         self._read_databases = read_databases
         self._process_context, self._config = process_context, process_context.config
-        self._change_activator = ProvisioningChangeApplier(process_context, commands)
+        self._provisioner = ClusterProvisioner(process_context, commands)
+        self.pending: list[str] = []  # why a write is not known to be in effect on some peers
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
         self._databases: list[Database] = []  # opened for a write
@@ -134,13 +136,13 @@ class RequestHandler:
         raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
 
     def _store_and_apply_changes(self, write: WriteRequest, record_id: str = "") -> list[DatabaseWriteResult]:
-        """Write a provisioning request to every database, and wait until the running server on this
-        node uses the new data.
+        """Write a provisioning request to every database, and wait until all nodes use the new data.
 
         Return one result per database that was written. `record_id` is the id from the request's
         URL, if it has one.
         """
         changes, results = ChangedRecords(), list[DatabaseWriteResult]()
+        changes.record_ids = {entry.id for entry in write.records_to_put} | dict(write.ids_to_delete).keys()
         self._databases = [Database(url, self._process_context.log) for url in self._config.storage.sql_urls]
         # A standby gets the changes from its primary.
         numbers = [number for number, item in enumerate(self._databases) if not item.is_standby()]
@@ -218,7 +220,7 @@ class RequestHandler:
 
     def _apply_changes_to_running_server(self, changes: ChangedRecords) -> None:
         try:
-            self._change_activator.apply_to_running_server(changes)
+            self.pending = self._provisioner.apply_everywhere(changes)
         except ProvisioningChangeNotAppliedError as error:
             detail = f"The change is stored but not yet in effect. Repeat the request. ({error})"
             raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None

@@ -17,6 +17,7 @@ from workers.system.version import VERSION
 
 JSON_CONTENT_TYPE: Final = "application/json"
 PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
+PENDING_HEADER: Final = "Sipherd-Pending"
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 
 JsonObject = dict[str, Any]
@@ -82,7 +83,8 @@ def build_document(resources: Collection[ApiResource]) -> JsonObject:
         "info": {
             "title": "sipherd provisioning API",
             "version": VERSION,
-            "description": "A change is in effect on this node when the response arrives.",
+            "description": "A change is in effect on all nodes when the response arrives, except for those that the "
+            f"response header {PENDING_HEADER} names.",
         },
         "security": [{"token": []}],
         "paths": paths,

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from workers.control.commands.auth import AccessCommands
 from workers.control.commands.b2b import B2bCommands
 from workers.control.commands.cluster import ClusterCommands
+from workers.control.commands.cluster_wide import ClusterWideChange, involves_peers
 from workers.control.commands.command import (
     FORBIDDEN,
     HELP_COMMAND_HINT,
@@ -41,10 +43,12 @@ from workers.control.commands.status_report import StatusReportCommands
 from workers.control.commands.stir import StirCommands
 from workers.control.commands.storage import DatabaseCommands
 from workers.control.commands.tracing import TraceCommands
+from workers.control.number_matching import is_spaced_term
 from workers.control.operators import Operator
 from workers.control.statistics import statistic_descriptions
 from workers.control.warning_monitor import WarningMonitor
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.peer_commands import PeerRequest
 from workers.settings.config_warnings import describe_policy
 
 COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
@@ -138,23 +142,33 @@ class CommandRegistry(CommandGroup):
         method = self._find_command(name)
         if method is None:
             raise CommandError(METHOD_NOT_FOUND, f"Method not found: {name}", self._suggest_command(name))
-        return invoke_command(method, params)
+        return invoke_command(method, _join_spaced_term(method, params))
 
-    def call_as(self, operator: Operator, name: str, params: list[Any] | dict[str, Any]) -> Any:
-        """Run a command for an operator. A change needs full access, and is logged whatever its result."""
-        change = self.describe_change(name, params)
+    def call_as(
+        self, operator: Operator, name: str, params: list[Any] | dict[str, Any], pending: list[str] | None = None
+    ) -> Any:
+        """Run a command for an operator. A change needs full access, and is logged whatever its result.
+
+        A change goes to the nodes that it concerns. `pending` receives why it is not known to be in effect on some.
+        """
+        change, pending = self.describe_change(name, params), [] if pending is None else pending
+        if change is None and operator.is_peer:
+            raise CommandError(FORBIDDEN, "This command is not accepted from another node")
         if change is None:
             return self.call(name, params)
         result: object = "failed"
         try:
             if not operator.may_change:
                 raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
-            response, result = self.call(name, params), "OK"
+            request = PeerRequest(change[0], params, operator.name)
+            run = ClusterWideChange(self._process_context, request, partial(self.call, name, params), pending)
+            response, result = run.run_for_peer() if operator.is_peer else run.run(), "OK"
         except CommandError as error:
             result = error.code  # its text may quote a secret parameter
             raise
         finally:
-            operator.audit(self._process_context.log, change[0], result, change[1])
+            notes = {"pending": "; ".join(pending)} if pending else {}
+            operator.audit(self._process_context.log, change[0], result, notes | change[1])
         return response
 
     def describe_change(self, name: str, params: list[Any] | dict[str, Any]) -> tuple[str, dict[str, object]] | None:
@@ -171,7 +185,9 @@ class CommandRegistry(CommandGroup):
 
     def can_run_without_subprocess(self, name: str) -> bool:
         """Return True if the command is fast enough to run without forking."""
-        return getattr(self._find_command(name), "can_run_without_subprocess", False)
+        method = self._find_command(name)
+        is_fast = method is not None and getattr(method, "can_run_without_subprocess", False)
+        return is_fast and not involves_peers(self._process_context, getattr(method, "__name__", ""))
 
     def _find_command(self, name: str) -> Callable[..., Any] | None:
         return _resolve_command(name, self._commands)
@@ -285,6 +301,16 @@ def command_help(subject: str = "") -> dict[str, str]:
         "Result": describe_result(method.__name__),
         **{f"  .{name}": text for name, text in describe_result_fields(method.__name__).items()},
     }
+
+
+def _join_spaced_term(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> list[Any] | dict[str, Any]:
+    """Return the words of an unquoted search term, such as +49 30 555100, as one, unless they are valid parameters."""
+    if isinstance(params, list) and is_spaced_term(params) and "about" in inspect.signature(method).parameters:
+        try:
+            bind_arguments(method, params)
+        except CommandError:
+            return [" ".join(map(str, params))]
+    return params
 
 
 def _resolve_command(name: str, commands: dict[str, Callable[..., Any]]) -> Callable[..., Any] | None:

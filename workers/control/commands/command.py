@@ -87,7 +87,9 @@ class CommandGroup:
             yield from records
             self._process_context.heartbeat()
 
-    def _poll_until(self, check: Callable[[], ResultT | None], seconds: float) -> ResultT | None:
+    def _poll_until(
+        self, check: Callable[[], ResultT | None], seconds: float, interval_ms: int = _POLL_INTERVAL_MS
+    ) -> ResultT | None:
         """Poll `check` until it returns a value, updating the heartbeat meanwhile.
 
         Return None on timeout, or at once if the server is shutting down.
@@ -98,7 +100,7 @@ class CommandGroup:
             if result is not None:
                 return result
             self._process_context.heartbeat()
-            select.poll().poll(_POLL_INTERVAL_MS)
+            select.poll().poll(interval_ms)
         return None
 
 

@@ -36,10 +36,24 @@ from workers.control.event_text import (
     format_clock_time,
     format_event_sentence,
 )
-from workers.control.number_matching import MIN_DIGITS_FOR_SUFFIX_MATCH, matches_phone_number, normalize_phone_number
+from workers.control.number_matching import (
+    MIN_DIGITS_FOR_SUFFIX_MATCH,
+    is_spaced_term,
+    matches_phone_number,
+    normalize_phone_number,
+)
+from workers.runtime.phone_states import (
+    PHONE_STATE_OFFLINE,
+    PHONE_STATE_ORDER,
+    PHONE_STATE_PUSH_ONLY,
+    PHONE_STATE_REACHABLE,
+    PHONE_STATE_REJECTED,
+    PHONE_STATE_WRONG_PASSWORD,
+)
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 MAX_LISTED_EVENTS: Final = 1_000
+_DEFAULT_EVENT_COUNT: Final = 50
 # how many recent events are scanned for phones that are not registered
 _MAX_EVENTS_SCANNED_FOR_PHONE_LIST: Final = 20_000
 # The names under which `history` shows these fields of a `HistoryEvent`.
@@ -50,20 +64,6 @@ OUTPUT_NAME_BY_EVENT_FIELD: Final = {
     "occurrences": "times",
     "repeat_span_s": "until_s",
 }
-PHONE_STATE_REACHABLE, PHONE_STATE_PUSH_ONLY, PHONE_STATE_OFFLINE, PHONE_STATE_WRONG_PASSWORD = (
-    "there",
-    "asleep",
-    "gone",
-    "wrong password",
-)
-PHONE_STATE_REJECTED: Final = "rejected"
-PHONE_STATE_ORDER: Final = (
-    PHONE_STATE_WRONG_PASSWORD,
-    PHONE_STATE_REJECTED,
-    PHONE_STATE_OFFLINE,
-    PHONE_STATE_PUSH_ONLY,
-    PHONE_STATE_REACHABLE,
-)
 
 
 class HistoryCommands(GatewayTableCommands):
@@ -74,9 +74,11 @@ class HistoryCommands(GatewayTableCommands):
     """
 
     @command
-    def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
+    def history(self, about: str, count: int = _DEFAULT_EVENT_COUNT, full: bool = False) -> dict[str, Any]:
         """Show the recent events of an AoR, number, IP address, Call-ID, gateway or node."""
         history, events = self._open_history(), []
+        if count != _DEFAULT_EVENT_COUNT and self._is_part_of_term(about, count):
+            about, count = f"{about} {count}", _DEFAULT_EVENT_COUNT
         names = self.resolve_search_term(about)
         search_key = names[0] if len(names) == 1 else about.strip().encode()
         remedies = {}
@@ -96,6 +98,17 @@ class HistoryCommands(GatewayTableCommands):
         if len(names) > 1:
             result["perhaps"] = [bytes_to_json_safe_str(name) for name in names]
         return result
+
+    def _is_part_of_term(self, about: str, count: int) -> bool:
+        """Return True if what looks like a count is the end of an unquoted search term, as in `030 555100`."""
+        if not is_spaced_term([about, str(count)]):
+            return False
+        history = self.open_event_history()
+
+        def has_events(term: str) -> bool:
+            return any(history.search(name, 1) for name in self.resolve_search_term(term))
+
+        return has_events(f"{about} {count}") and (count > MAX_LISTED_EVENTS or not has_events(about))
 
     @command
     def phone_list(self, about: str = "", count: int = 200) -> dict[str, Any]:

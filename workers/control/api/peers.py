@@ -1,0 +1,99 @@
+"""Puts a provisioning change into effect on all nodes of the cluster, and reports where it is not."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Any, Final
+
+from pydantic import ValidationError
+
+from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
+from workers.control.api.activation import ProvisioningChangeApplier, ProvisioningChangeNotAppliedError
+from workers.control.commands import CommandRegistry
+from workers.control.commands.command import INVALID_PARAMS, SERVICE_UNAVAILABLE, CommandError, CommandGroup
+from workers.provisioning.confirmation import CommittedChange
+from workers.provisioning.problems import ApiProblem
+from workers.provisioning.store import ChangedRecords
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PeerRequest, ask_peers, describe_failures
+from workers.runtime.storage_client import mailbox_for_storage_queries
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.provisioning import LOCAL_CHANGE_NOTICE
+
+_REPLICATION_TIMEOUT_S: Final = 10.0
+_SHARED_DATABASE_TIMEOUT_S: Final = 0.3  # a table that the cluster does not replicate may never get the change
+
+
+class ClusterProvisioner(CommandGroup):
+    """Applies committed changes on this node, and has the peers apply them once their databases have them."""
+
+    def __init__(self, process_context: ChildProcessContext, commands: CommandRegistry) -> None:
+        super().__init__(process_context)
+        self._applier = ProvisioningChangeApplier(process_context, commands)
+
+    def apply_everywhere(self, changes: ChangedRecords) -> list[str]:
+        """Apply changes, and return why they are not known to be in effect on some peers.
+
+        Calls end only after all nodes deny the user, who could otherwise redial in between. Raise
+        ProvisioningChangeNotAppliedError if this node fails.
+        """
+        context, pending = self._process_context, list[str]()
+        is_clustered = context.clusterer_mailbox is not None
+        if context.config.cluster.provisioned and is_clustered:
+            notice = StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, LOCAL_CHANGE_NOTICE, [b""])
+            mailbox_for_storage_queries(context).put(encode_storage_query(notice))
+        self._applier.apply_to_running_server(changes)
+        if is_clustered:
+            self._applier.notify_peers(changes)
+            for portion in CommittedChange.from_changes(changes).split():
+                # After one failure, waiting for the rows of each further portion would only take time.
+                portion.checksum = "" if pending else self._read_checksum(portion)
+                if not pending or portion.to_hang_up:
+                    request = PeerRequest(APPLY_PROVISIONING_METHOD, portion.model_dump())
+                    pending += describe_failures(ask_peers(context, request))
+        self._applier.end_calls(changes)
+        return list(dict.fromkeys(pending))
+
+    def on_request(self, params: Any, is_from_peer: bool, pending: list[str]) -> str:
+        """Apply a change that a peer or the command line has committed. Raise CommandError on failure."""
+        try:
+            change = CommittedChange.model_validate(params)
+            if is_from_peer:
+                self._apply_peer_change(change)
+            else:
+                pending += self.apply_everywhere(change.to_changes())
+        except ValidationError:
+            raise CommandError(INVALID_PARAMS, "Invalid params") from None
+        except ProvisioningChangeNotAppliedError as error:
+            raise CommandError(SERVICE_UNAVAILABLE, str(error)) from None
+        return "OK"
+
+    def _apply_peer_change(self, change: CommittedChange) -> None:
+        config, changes = self._process_context.config, change.to_changes()
+        has_rows = not change.checksum or self._wait_for_rows(change)
+        # Without the rows, a refresh would only undo what `notify_peers` has done for a deleted user.
+        if has_rows:
+            self._applier.apply_to_running_server(changes)
+        if config.dialog.enabled:
+            self._applier.end_calls(changes)
+        if not has_rows:
+            raise ProvisioningChangeNotAppliedError("its database does not have the change yet")
+
+    def _wait_for_rows(self, change: CommittedChange) -> bool:
+        """Return True as soon as this node's database has a peer's change, or False after a timeout."""
+        config = self._process_context.config
+        is_replicated = (change.table or "subscriber") in config.cluster.provisioned
+        timeout_s = _REPLICATION_TIMEOUT_S if is_replicated else _SHARED_DATABASE_TIMEOUT_S
+        return bool(self._poll_until(lambda: self._read_checksum(change) == change.checksum or None, timeout_s, 25))
+
+    def _read_checksum(self, change: CommittedChange) -> str:
+        """Return the checksum of the records in the first reachable database; empty if there are none to compare."""
+        config = self._process_context.config
+        for url in config.storage.sql_urls if change.changed or change.removed or change.record_ids else ():
+            with (
+                closing(Database(url, self._process_context.log, is_read_only=True)) as database,
+                suppress(DatabaseUnavailable, SqlStatementRejected, ApiProblem),
+            ):
+                return database.run_in_transaction(lambda connection: change.compute_checksum(connection, config))
+        return ""
