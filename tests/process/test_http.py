@@ -540,7 +540,7 @@ def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
 
         def ladder() -> bool:
             page = client.http_request("GET", path, None)[1].decode()
-            return all(f"<summary>{label}<" in page for label in ("INVITE →", "← 200 OK", "ACK →"))
+            return all(f"<summary class={arrow}<" in page for arrow in ("right>INVITE", "left>200 OK", "right>ACK"))
 
         wait_for(ladder)
         assert caller.address in client.http_request("GET", path, None)[1].decode()

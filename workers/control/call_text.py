@@ -26,6 +26,7 @@ _AUDIO_MEASURES: Final = {
     "mos": "MOS {:g}",
     "idle_seconds": "none in the last {} s",
 }
+_LOCAL_CAUSES: Final = ("media_relay", "forbidden_target")
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # the JSON may come from another node
 
 
@@ -44,6 +45,15 @@ def list_failed_attempts(event: HistoryEvent) -> list[tuple[str, str]]:
     try:
         attempts = orjson.loads(event.failed_attempts or b"[]")
         return [(str(each.get("gateway") or each["destination"]), _describe_result(each)) for each in attempts]
+    except _MALFORMED:
+        return []
+
+
+def list_uncontacted_gateways(event: HistoryEvent) -> list[str]:
+    """Return the gateways whose attempts failed in this node, before a request was sent."""
+    try:
+        attempts = orjson.loads(event.failed_attempts or b"[]")
+        return [str(x.get("gateway")) for x in attempts if "code" not in x and x["cause"] in _LOCAL_CAUSES]
     except _MALFORMED:
         return []
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from proxy.errors import BadMessage
@@ -17,15 +17,15 @@ _FAILURE_STATUS_FIRST_DIGITS: Final = b"456"
 Lifeline = tuple[bytes, bytes]  # an address and, for a callee, the Request-URI of its INVITE
 
 
-def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
-    """Render a call's SIP messages as a ladder diagram, or "" if there are none."""
+def render_ladder_diagram(messages: Sequence[TracedMessage], names: Mapping[str, str]) -> str:
+    """Render a call's SIP messages as a ladder diagram, or "" if there are none. `names` are those of addresses."""
     if not messages:
         return ""
     arrows = list(_find_lifelines(messages))
     lifelines = list(dict.fromkeys(lifeline for arrow in arrows for lifeline in arrow))
     lifelines_at = Counter(address for address, _ in lifelines)
     header_cells = "".join(
-        f"<th scope=col colspan=2>{escape_html(bytes_to_json_safe_str(address))}"
+        f"<th scope=col colspan=2>{_render_address(bytes_to_json_safe_str(address), names)}"
         + (f"<small>{escape_html(bytes_to_json_safe_str(uri))}</small>" if lifelines_at[address] > 1 else "")
         for address, uri in lifelines
     )
@@ -40,6 +40,13 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
         f"<h2>Messages</h2><div class=wide><table class=ladder><col>{'<col><col>' * len(lifelines)}"
         f"<thead><tr><th>{header_cells}</thead><tbody>{rows}</table></div>"
     )
+
+
+def _render_address(address: str, names: Mapping[str, str]) -> str:
+    """Render a lifeline's heading. A gateway may send from another port than the one at which it listens."""
+    name = names.get(address) or names.get(address.rpartition(":")[0])
+    text = escape_html(address).replace(".", ".<wbr>").replace(":", "<wbr>:")
+    return f"<b>{escape_html(name)}</b><small>{text}</small>" if name else text
 
 
 def _find_lifelines(messages: Sequence[TracedMessage]) -> Iterator[tuple[Lifeline, Lifeline]]:
@@ -74,7 +81,7 @@ def _render_row(message: TracedMessage, source: int, destination: int, lifeline_
     line = message.data.partition(b"\r\n")[0]
     is_response = line.startswith(b"SIP/2.0 ")
     label = line[8:] if is_response else line.partition(b" ")[0]
-    arrow = f"{bytes_to_json_safe_str(label)} →" if source <= destination else f"← {bytes_to_json_safe_str(label)}"
+    direction = "right" if source <= destination else "left"
     kind = " bad" if is_response and line[8:9] in _FAILURE_STATUS_FIRST_DIGITS else ""
     raw = "\n".join(escape_html(item) for item in bytes_to_json_safe_str(message.data).splitlines())
     span = max(1, 2 * (right - left))
@@ -83,7 +90,8 @@ def _render_row(message: TracedMessage, source: int, destination: int, lifeline_
     return (
         f"<tr><td>{_format_message_time(message.timestamp_us, start_us)}{left_padding}"
         f"<td class='way{kind}' colspan={span}>"
-        f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{right_padding}"
+        f"<details><summary class={direction}>{escape_html(bytes_to_json_safe_str(label))}"
+        f"<span class=spoken> to the {direction}</span></summary><pre>{raw}</pre></details>{right_padding}"
     )
 
 

@@ -7,34 +7,26 @@ browser. status_page.js fetches it again every few seconds.
 from __future__ import annotations
 
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from itertools import islice
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import ShmError
 from proxy.limits.causes import remedy_for
-from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
+from proxy.shm.history import EventCategory, EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.control import markup
-from workers.control.call_text import list_failed_attempts
 from workers.control.charts import render_day_charts, render_hour_charts
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, bytes_to_json_safe_str
 from workers.control.commands.history import (
-    PHONE_STATE_OFFLINE,
-    PHONE_STATE_ORDER,
-    PHONE_STATE_PUSH_ONLY,
-    PHONE_STATE_REACHABLE,
     HistoryCommands,
     describe_history_event,
 )
 from workers.control.event_text import format_clock_time, format_duration
+from workers.control.failure_report import FailureReport, render_event_time
 from workers.control.gateway_report import format_measure, render_gateway_comparison, render_gateway_hours
 from workers.control.health import HealthCheckResult
 from workers.control.ladder import render_ladder_diagram
@@ -46,29 +38,29 @@ from workers.control.markup import (
     render_search_link,
     render_table,
 )
+from workers.control.service_tables import ServiceTables
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.metric_samples import DAY_S, load_metric_samples, load_traffic_samples
+from workers.runtime.metric_samples import load_metric_samples, load_traffic_samples
+from workers.runtime.phone_states import (
+    PHONE_STATE_LABELS,
+    PHONE_STATE_OFFLINE,
+    PHONE_STATE_ORDER,
+    PHONE_STATE_PUSH_ONLY,
+    PHONE_STATE_REACHABLE,
+)
 from workers.system.version import VERSION
 from workers.tables.runtime_dir import DAILY_STATS_FILE, HOURLY_STATS_FILE, TRACED_MESSAGES_FILE
 
 MAX_EVENTS_SHOWN: Final = 60
-MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
-MAX_EVENTS_SCANNED: Final = 3_000  # recent failures or calls to scan
-# consecutive rejected calls that indicate a gateway problem
-_GATEWAY_REJECTIONS_BEFORE_ALERT: Final = 3
-HOUR_MS: Final = 3_600_000
 MAX_MESSAGES_SHOWN: Final = 200  # per call
 MAX_PROFILE_VALUES_SHOWN: Final = 20  # per profile; the values with the most calls are shown
 MAX_TRACED_CALLS_SHOWN: Final = 20
+MAX_CALLS_SHOWN: Final = 10  # in the overview
+MAX_PROBLEMS_IN_HEADLINE: Final = 6
 MAX_PHONES_SHOWN: Final = 500
 MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
 _STATE_CSS_CLASSES: Final = {PHONE_STATE_REACHABLE: "good", PHONE_STATE_PUSH_ONLY: "wait", PHONE_STATE_OFFLINE: "dim"}
-_PHONE_REACHABILITY_LABELS: Final = {
-    PHONE_STATE_REACHABLE: "online",
-    PHONE_STATE_PUSH_ONLY: "reachable by push",
-    PHONE_STATE_OFFLINE: "offline",
-}
 
 
 class StatusPage:
@@ -90,7 +82,9 @@ class StatusPage:
         self._event_history = self._history_commands.open_event_history()
         self._explained_causes: set[bytes] = set()  # a page shows each remedy once
         self._now_unix_s = int(time.time())
-        self._gateways_rejecting_calls = _find_gateways_rejecting_calls(self._event_history, self._now_unix_s * 1_000)
+        self._failures = FailureReport(self._event_history, self._now_unix_s * 1_000)
+        self._gateways_rejecting_calls = self._failures.find_rejecting_gateways()
+        self._tables = ServiceTables(process_context, self._run_command)
 
     def render(self, fields: Mapping[str, str]) -> bytes:
         """Render the status page as HTML.
@@ -152,8 +146,7 @@ class StatusPage:
 
     def _render_headline(self, gateways: list[dict[str, Any]], warning_count: int) -> str:
         problems = [] if self._node_health.status == 0 else [self._node_health.reason]
-        obstacles = self._run_command("cluster_status").get("Failover", {}).get("problems", [])
-        problems += (f"not ready for a failover: {text}" for text in obstacles[:1])
+        problems += [*self._failures.find_service_problems(), *self._tables.find_problems()]
         for gateway in gateways:
             name = gateway["name"]
             if gateway["enabled"] and not gateway["up"]:
@@ -161,6 +154,10 @@ class StatusPage:
                 problems.append(f"gateway {name} is down{since}: {gateway['reason']}")
             elif gateway["enabled"] and name in self._gateways_rejecting_calls:
                 problems.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
+        obstacles = self._run_command("cluster_status").get("Failover", {}).get("problems", [])
+        problems += (f"not ready for a failover: {text}" for text in obstacles[:1])
+        if len(problems) > MAX_PROBLEMS_IN_HEADLINE:
+            problems[MAX_PROBLEMS_IN_HEADLINE:] = [f"and {len(problems) - MAX_PROBLEMS_IN_HEADLINE} more"]
         if not problems and warning_count:
             return f"<h1 class=wait>Serving, with {warning_count} warning{'s' * (warning_count > 1)}.</h1>"
         if not problems:
@@ -175,8 +172,8 @@ class StatusPage:
         config, now = self._process_context.config, self._now_unix_s
         hour = load_traffic_samples(config.node.runtime_dir / HOURLY_STATS_FILE)
         columns = (
-            self._render_gateways(gateways) + self._render_failover() + self._render_nodes() + self._render_databases(),
-            markup.render_events("Recent failures", self._recent_failure_rows()),
+            self._render_gateways(gateways) + self._tables.render(),
+            self._failures.render() + self._render_active_calls(),
         )
         parts = (
             render_hour_charts(hour, now, config.dialog.enabled),
@@ -187,46 +184,29 @@ class StatusPage:
         )
         return f"<main id=overview>{''.join(parts)}</main>"
 
-    def _recent_failure_rows(self) -> Iterator[tuple[str, str, bool]]:
-        """Yield the status page's table rows for the failures of the last 24 hours.
+    def _render_active_calls(self) -> str:
+        result = self._run_command("dlg_list", "", "", 0, MAX_CALLS_SHOWN)
+        rows = [self._call_row(call, "") for call in result.get("Dialogs", ())]
+        hidden_count = result.get("count", 0) - len(rows)
+        footer = f"<p class=dim>{hidden_count:,} more; search for a number to find one.</p>" if hidden_count > 0 else ""
+        return render_table("Active calls", ("Since", "Call", ""), rows) + footer
 
-        Failures with the same cause share one row, which shows the latest of them and how many
-        others there were. A row is (time, description, is_failure).
-        """
-        failures = list(
-            islice(self._event_history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED)
-        )
-        calls = islice(self._event_history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)
-        failures += [call for call in calls if call.failed_attempts]  # the caller has not noticed these
-        failures = [item for item in failures if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000]
-        events_by_cause: dict[object, list[HistoryEvent]] = {}
-        for event in sorted(failures, key=lambda item: item.last_occurrence_ms, reverse=True):
-            user = b"" if event.kind == EventKind.CALL and (event.rejected_by or event.failed_attempts) else event.user
-            cause = (event.kind, event.code, event.rejected_by, event.phrase, event.cause, user, event.gateways)
-            events_by_cause.setdefault(cause, []).append(event)
-        for first, *history_events in islice(events_by_cause.values(), MAX_FAILURES_SHOWN):
-            count = sum(event.occurrences for event in history_events)
-            similar = f" <span class=dim>({count:,} more similar)</span>" if count else ""
-            yield self._event_row(first, b"", similar)
-
-    def _event_row(self, event: HistoryEvent, search_term: bytes, note: str = "") -> tuple[str, str, bool]:
+    def _event_row(self, event: HistoryEvent, search_term: bytes) -> tuple[str, str, bool]:
         """Return the table row for a history event, as (time, description, is_failure).
 
         If the event belongs to a call, the time is a link to that call's details.
         """
-        time_cell = format_clock_time(event.last_occurrence_ms // 1_000)
-        if event.call_id and event.call_id != search_term:
-            time_cell = render_search_link(bytes_to_json_safe_str(event.call_id), time_cell)
-        description = describe_history_event(self._event_history, event, search_term, HTML_FORMATTER) + note
+        description = describe_history_event(self._event_history, event, search_term, HTML_FORMATTER)
         if event.cause not in self._explained_causes and (remedy := remedy_for(event.cause)):
             self._explained_causes.add(event.cause)
             description += f"<small class=dim>{markup.render_code_spans(remedy)}</small>"
-        return time_cell, description, event.category == EventCategory.FAILURES
+        return render_event_time(event, search_term), description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []
         report = self._run_command("gateway_quality") if gateways else {}
         quality = {row["name"]: row for row in report.get("Gateways", ())}
+        weights = self._tables.describe_weights()
         for gateway in sorted(gateways, key=lambda gateway: self._gateway_state(gateway) == "up")[:MAX_GATEWAYS_SHOWN]:
             name, state = gateway["name"], self._gateway_state(gateway)
             calls = f"{gateway['calls']} of {gateway['most_calls'] or 'unlimited'}"
@@ -237,12 +217,12 @@ class StatusPage:
                 # disabling asks for confirmation first
                 method = "get" if gateway["enabled"] else "post"
                 button = markup.render_button_form(label, method, gateway=name, to=new_status)
-            rows.append(
-                (render_search_link(name), render_colored_state(state, state == "up"), calls, ratio, delay, button)
-            )
+            cells = (render_colored_state(state, state == "up"), weights.get(name, ""), calls, ratio, delay, button)
+            rows.append((render_search_link(name), *cells))
         hidden_count = len(gateways) - len(rows)
         footer = f"<p class=dim>{hidden_count} more.</p>" if hidden_count > 0 else ""
-        return render_table("Gateways", ("Name", "State", "Calls", "ASR, 24 h", "PDD", ""), rows, "gateways") + footer
+        columns = ("Name", "State", "Weight", "Calls", "ASR, 24 h", "PDD", "")
+        return render_table("Gateways", columns, rows, "gateways") + footer
 
     def _gateway_state(self, gateway: dict[str, Any]) -> str:
         if not gateway["enabled"]:
@@ -263,46 +243,19 @@ class StatusPage:
             ]
         return render_table("Calls by profile", ("Profile", "Value", "Calls"), rows)
 
-    def _render_failover(self) -> str:
-        failover, own_id = self._run_command("cluster_status").get("Failover", {}), self._process_context.config.node.id
-        rows = [
-            (f"node {x['node_id']}" + " (this node)" * (x["node_id"] == own_id), x["role"], escape_html(x["version"]))
-            for x in failover.get("members", ())
-        ]
-        table = render_table(
-            f"Failover: {'ready' if failover.get('ready') else 'not ready'}", ("Node", "Role", "Version"), rows
-        )
-        return table + "".join(f"<p>{render_colored_state(text, False)}</p>" for text in failover.get("problems", ()))
-
-    def _render_nodes(self) -> str:
-        rows = [
-            (escape_html(name), render_colored_state(state, state == UP_TO_DATE_TEXT))
-            for cluster in self._run_command("cluster_status").get("Clusters", [])
-            # an older clusterer does not report this
-            for name, state in cluster.get("nodes", {}).items()
-        ]
-        return render_table("Other nodes", ("Node", "State"), rows)
-
-    def _render_databases(self) -> str:
-        rows = [
-            (str(number), render_colored_state(item["state"], item["state"] == "up"))
-            for number, item in enumerate(self._run_command("db_status").get("databases", []))
-        ]
-        return render_table("Databases", ("Number", "State"), rows)
-
     # -- Phone list -------------------------------------------------------------------------------
 
     def _render_phones(self, aor_filter: str) -> str:
         result = self._run_command("phone_list", aor_filter, MAX_PHONES_SHOWN)
         counts = " ".join(
             f"<span class={_STATE_CSS_CLASSES.get(state, 'bad')}>"
-            f"● {result[state]} {_PHONE_REACHABILITY_LABELS.get(state, state)}</span>"
+            f"● {result[state]} {PHONE_STATE_LABELS.get(state, state)}</span>"
             for state in reversed(PHONE_STATE_ORDER)
         )
         rows = [
             (
                 f"<span class={_STATE_CSS_CLASSES.get(item['state'], 'bad')}>"
-                f"● {_PHONE_REACHABILITY_LABELS.get(item['state'], item['state'])}</span>",
+                f"● {PHONE_STATE_LABELS.get(item['state'], item['state'])}</span>",
                 render_search_link(item["phone"]),
                 escape_html(item["since"]),
                 escape_html(item["from"]),
@@ -332,7 +285,7 @@ class StatusPage:
         events = self._history_commands.find_events(self._event_history, subject.encode(), MAX_EVENTS_SHOWN)
         gateway = [item for item in gateways if item["name"] == subject]
         quality = self._run_command("gateway_quality", subject) if gateway else {}
-        ladder = render_ladder_diagram(self._traced_messages(subject.encode()))
+        ladder = render_ladder_diagram(self._traced_messages(subject.encode()), self._tables.name_addresses())
         phone = self._run_command("ul_show_contact", "location", subject)
         contacts = [self._render_contact(item) for item in phone.get("Contacts", [])]
         is_phone = not (gateway or ladder or any(bytes_to_json_safe_str(item.call_id) == subject for item in events))
@@ -399,7 +352,7 @@ class StatusPage:
             else "ringing"
         )
         caller, callee = (str(call[field]).partition(":")[2] for field in ("from_uri", "to_uri"))
-        parties = (str(call["account"]) or caller, callee)
+        parties = (str(call.get("account") or caller), callee)
         button = markup.render_button_form("End", "get", q=query, end=call["ID"]) if self._shows_action_buttons else ""
         return (render_search_link(call["callid"], since), " → ".join(map(render_search_link, parties)), button)
 
@@ -407,51 +360,6 @@ class StatusPage:
 def _render_warnings(warnings: list[str]) -> str:
     items = "".join(f"<li>{markup.render_code_spans(text)}." for text in warnings)
     return f"<ul class=warnings aria-label=Warnings>{items}</ul>" if items else ""
-
-
-def _find_gateways_rejecting_calls(history: CallAndRegistrationHistory, now_ms: int) -> dict[str, str]:
-    """Return the gateways that have rejected all their recent calls, each with a description."""
-    recent_calls = list(islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED))
-    since_ms = now_ms - HOUR_MS
-    if len(recent_calls) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
-        since_ms = max(since_ms, recent_calls[-1].at_ms)
-    last_success_ms: dict[bytes, int] = {}
-    for event in recent_calls:
-        last_success_ms.setdefault(event.gateways.split()[-1], event.at_ms)
-    rejections: Counter[bytes] = Counter()
-    failures: dict[bytes, str] = {}
-    for event in (
-        *recent_calls,
-        *islice(history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
-    ):
-        for name in _gateways_that_rejected(event):
-            if event.last_occurrence_ms > max(since_ms, last_success_ms.get(name, 0)):
-                rejections[name] += event.occurrences
-                failures[name] = failures.get(name) or _format_rejection_suffix(event, name)
-    return {
-        name.decode(): f"rejected the last {count} calls" + failures[name]
-        for name, count in rejections.items()
-        if count >= _GATEWAY_REJECTIONS_BEFORE_ALERT
-    }
-
-
-def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
-    """Return the gateways that rejected a call, even if another gateway then accepted it."""
-    if event.kind != EventKind.CALL:
-        return []
-    if event.category == EventCategory.GATEWAY_CALLS:
-        return event.gateways.split()[:-1]
-    return event.gateways.split() if event.rejected_by.startswith(REJECTED_BY_GATEWAY) else []
-
-
-def _format_rejection_suffix(event: HistoryEvent, gateway: bytes) -> str:
-    """Return a gateway's response to a call as the end of a sentence, such as ": 403 Forbidden"; "" if unknown."""
-    if result := dict(list_failed_attempts(event)).get(bytes_to_json_safe_str(gateway)):
-        return f": {result}"
-    if event.category != EventCategory.FAILURES:
-        return ""
-    phrase = event.phrase.decode("utf-8", "backslashreplace")
-    return f": {event.code} {phrase}".rstrip()
 
 
 def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
@@ -467,7 +375,7 @@ def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
         name = fields["gateway"]
         prompt = f"Disable {name}? Its active calls continue; new calls go to other gateways."
         label, hidden_fields = "Disable", {"gateway": name, "to": fields.get("to", "0")}
-    cancel_link = render_search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
+    cancel_link = render_search_link(fields["q"], "No") if fields.get("q") else "<a href=/>No</a>"
     return (
         f"<h2>{escape_html(prompt)}</h2>{markup.render_button_form(label, 'post', **hidden_fields)}<p>{cancel_link}</p>"
     )

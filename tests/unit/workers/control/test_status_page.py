@@ -11,6 +11,7 @@ import pytest
 
 from proxy.dialog import rejection_sources
 from proxy.gateways import health
+from proxy.limits import causes
 from proxy.limits.counters import ANSWERED_DIALOGS, CREATED_DIALOGS, FAILED_DIALOGS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
@@ -158,11 +159,11 @@ def test_links_are_escaped_and_made_only_for_searchable_names():
 
 def test_ladder_diagram_escapes_messages_including_self_addressed():
     request = TracedMessage(0, b"<a>", b"<a>", b"c", b"<I> sip:4@x SIP/2.0\r\nTo: <b>\r\n")
-    svg = render_ladder_diagram([request])
+    svg = render_ladder_diagram([request], {})
     assert "colspan=2>&lt;a&gt;</thead>" in svg
     assert (
-        "<td class='way' colspan=1><details><summary>&lt;I&gt; →</summary>"
-        "<pre>&lt;I&gt; sip:4@x SIP/2.0\nTo: &lt;b&gt;</pre>"
+        "<td class='way' colspan=1><details><summary class=right>&lt;I&gt;"
+        "<span class=spoken> to the right</span></summary><pre>&lt;I&gt; sip:4@x SIP/2.0\nTo: &lt;b&gt;</pre>"
     ) in svg
 
 
@@ -203,7 +204,7 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(context, tim
         *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
-    assert re.findall(r"(\w+) \w+ 0 of unlimited", visible_text(page(context))) == ["south", "north"]
+    assert re.findall(r"(\w+) \w+ 1 \(50%\) 0 of unlimited", visible_text(page(context))) == ["south", "north"]
 
 
 def test_user_agent_is_escaped(context):
@@ -233,35 +234,90 @@ def test_international_number_finds_history_of_national_form(context, timekeeper
     assert entry["event"] == "called 040555100@x: ended with 486"
 
 
-def test_failures_are_grouped_by_cause_with_newest_first(context, timekeeper, monkeypatch):
-    call = CALL._replace(code=403, rejected_by=rejection_sources.REJECTED_BY_POLICY, phrase=b"No")
-    credentials = call._replace(kind=EventKind.REFUSED, callee_aor=b"")
-    others = {"code": 404, "rejected_by": rejection_sources.REJECTED_BY_PHONE, "phrase": b"Never"}
-    events = [call._replace(**{name: value}) for name, value in others.items()]
-    events += [call, credentials, credentials._replace(user=BOB), call._replace(user=BOB, callee_aor=ALICE)]
-    for number, event in enumerate(events):
-        timekeeper.record_event(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
+def failure_rows(context) -> list[str]:
+    rows = re.findall("<li><b>.*?</div>", page(context))
+    return [visible_text(f"<body>{row}") for row in rows]
 
-    def failure_rows() -> list[str]:
-        return [
-            visible_text(f"<body>{row}")
-            for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(context))
-        ]
 
-    alice, bob, source = ALICE.decode(), BOB.decode(), CALL.source.decode()
-    assert failure_rows() == [
-        f'{bob} called {alice} : rejected locally: 403 "No" (1 more similar)',
-        f'{bob} : registration rejected locally: 403 "No", from {source}',
-        f'{alice} : registration rejected locally: 403 "No", from {source}',
-        f'{alice} called {bob} : rejected locally: 403 "Never"',
-        f'{alice} called {bob} : the callee responded 403 "No"',
-        f'{alice} called {bob} : rejected locally: 404 "No"',
+def test_failures_are_grouped_by_cause_with_counts_and_examples(context, timekeeper, monkeypatch):
+    timekeeper.record_event(CALL._replace(code=500, call_id=b"old"))
+    for number in range(1, 31):
+        call = CALL._replace(at_ms=CALL.at_ms + number, user=b"u%d@x" % number, call_id=b"%d" % number)
+        timekeeper.record_event(call._replace(code=200, cause=causes.NO_AUDIO))
+    silent, other = failure_rows(context)
+    assert silent.startswith("30\xd7 No audio came from either party from 30 sources")
+    assert (re.findall(r"u\d+@x", silent), "Open rtpengine's UDP ports" in silent) == (["u30@x", "u29@x"], True)
+    assert other.startswith("1\xd7 Calls ended with 500")
+    monkeypatch.setattr("workers.control.failure_report.MAX_CAUSES_SHOWN", 1)
+    assert (len(failure_rows(context)), "1 more causes" in page(context)) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("silent_calls", "good_calls", "minutes", "is_shown"),
+    [(3, 1, 1, True), (1, 0, 1, False), (3, 9, 1, False), (3, 0, 20, False)],
+)
+def test_headline_says_when_calls_have_no_audio(context, timekeeper, silent_calls, good_calls, minutes, is_shown):
+    for number, cause in enumerate([causes.NO_AUDIO] * silent_calls + [b""] * good_calls):
+        call = CALL._replace(
+            at_ms=int(time.time() - 60 * minutes) * 1_000, user=b"u%d@x" % number, call_id=b"%d" % number
+        )
+        timekeeper.record_event(call._replace(code=200, gateways=b"north", cause=cause))
+    assert (
+        ("<h1 class=bad>In 3 recent calls, no audio came" in page(context))
+        == is_shown
+        == ("h1 class=bad" in page(context))
+    )
+
+
+@pytest.mark.parametrize(("down", "headline"), [((1, 0), "Media relay a:1 is down."), ((1, 1), "No media relay is up")])
+def test_page_shows_relays_trunks_weights_and_calls(context, down, headline):
+    relays = [
+        {"url": f"udp:{name}:1", "weight": 1, "disabled": 0, "down": x} for name, x in zip("ab", down, strict=True)
     ]
-    for number, user in enumerate((ALICE, BOB)):  # these have no rejection source
-        timekeeper.record_event(CALL._replace(user=user, code=500, call_id=b"x%d" % number))
-    assert len(failure_rows()) == 8
-    monkeypatch.setattr("workers.control.status_page.MAX_FAILURES_SHOWN", 2)
-    assert len(failure_rows()) == 2
+    call = {"ID": "1", "callid": "c", "timestart": 0, "from_uri": "sip:<a>@x", "to_uri": "sip:b@x"}
+    text = visible_text(
+        page_with_results(
+            context,
+            rtpengine_show=[{"Set": 0, "Nodes": relays}],
+            rtpengine_calls=[{"url": "udp:b:1", "calls": 4, "moving": 1}],
+            reg_list={"Records": [{"AOR": "sip:<n>@x", "enabled": "yes", "state": "WRONG_CREDENTIALS_STATE"}]},
+            dlg_list={"count": 12, "Dialogs": [call]},
+        )
+    )
+    for part in (
+        headline,
+        "The trunk registration of sip:<n>@x fails: wrong credentials",
+        "4, 1 moving",
+        "<a>@x → b@x End 11 more",
+    ):
+        assert part in text
+    assert "north up 1 (50%)" in visible_text(page(context))
+
+
+def test_gateway_is_not_blamed_for_an_attempt_that_failed_locally(context, timekeeper):
+    attempts = b'[{"gateway":"north","cause":"media_relay"}]'
+    for number in range(3):
+        timekeeper.record_event(
+            CALL._replace(code=200, gateways=b"north south", failed_attempts=attempts, call_id=b"%d" % number)
+        )
+    assert "north rejected" not in page(context)
+
+
+@pytest.mark.parametrize(
+    ("words", "count"),
+    [
+        ("030 555100", 3),
+        ("+49 30 555100", 3),
+        ("030 555 100", 3),
+        ("555100 2", 2),
+        ("555100 5000", 3),
+        ("555100 1 0", 1),
+    ],
+)
+def test_history_takes_an_unquoted_number_and_still_a_count(context, timekeeper, words, count):
+    for number in range(3):
+        timekeeper.record_event(CALL._replace(user=b"+4930555100@x", code=500 + number, call_id=b"%d" % number))
+    assert len(CommandRegistry(context).call("history", words.split())["events"]) == count
 
 
 def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(context, timekeeper):
@@ -327,7 +383,7 @@ def test_gateway_is_not_blamed_for_rejections_by_others(context, timekeeper, mon
     for number in range(3):  # one caller who keeps retrying
         timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
     assert "Gateway north rejected the last 3 calls" in page(context)
-    monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 4)
+    monkeypatch.setattr("workers.control.failure_report.MAX_EVENTS_SCANNED", 4)
     for number in range(4):
         assert "Gateway north rejected" in page(context)
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
@@ -337,7 +393,7 @@ def test_gateway_is_not_blamed_for_rejections_by_others(context, timekeeper, mon
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
 def test_rejections_between_successful_calls_count_for_an_hour(context, timekeeper, monkeypatch, minutes, is_blamed):
-    monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 2)
+    monkeypatch.setattr("workers.control.failure_report.MAX_EVENTS_SCANNED", 2)
     now_ms = int(time.time()) * 1_000
     for ago in (90, 1):
         carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
@@ -369,7 +425,7 @@ def test_gateway_is_flagged_when_its_calls_fail_over(context, timekeeper):
         )
     timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south"))
     assert "Gateway north rejected the last 3 calls." in page(context)
-    assert "north rejecting 0 of unlimited" in visible_text(page(context))
+    assert "north rejecting 1 (50%) 0 of unlimited" in visible_text(page(context))
     for to, is_blamed in (("0", False), ("1", True)):
         assert CommandRegistry(context).call("dr_gw_status", ["north", to]) == "OK"
         assert ("No problems detected." in page(context)) != is_blamed
@@ -386,7 +442,7 @@ def test_frequent_failure_does_not_hide_others(context, timekeeper, monkeypatch)
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SHOWN", 1)
     for code in (500, 501):
         timekeeper.record_event(CALL._replace(code=code, call_id=b"%d" % code))
-    assert visible_text(page(context)).count("ended with 50") == 2
+    assert visible_text(page(context)).count("Calls ended with 50") == 2
 
 
 def test_long_lists_show_worst_entries_and_remaining_count(context, monkeypatch):
@@ -399,7 +455,7 @@ def test_long_lists_show_worst_entries_and_remaining_count(context, monkeypatch)
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
     gateways, phones = visible_text(page(context)), visible_text(page(context, phones=""))
-    assert "south disabled 0 of unlimited Enable 1 more." in gateways
+    assert "south disabled 1 (50%) 0 of unlimited Enable 1 more." in gateways
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
 
@@ -505,9 +561,12 @@ def test_ladder_diagram_separates_callees_at_one_address():
             traced(b"pbx", b"us", "SIP/2.0 486 Busy", 1, ";tag=d"),
             traced(b"pbx", b"us", "SIP/2.0 200 OK", 2, ";tag=m"),
             traced(b"us", b"pbx", "BYE sip:x SIP/2.0", 3, ";tag=m"),
-        ]
+        ],
+        {"pbx": "<north>"},
     )
     assert re.findall(r"colspan=(\d)><details", ladder) == list("224244")
+    assert re.findall(r"summary class=(\w+)", ladder) == ["right"] * 3 + ["left"] * 2 + ["right"]
+    assert ladder.count("<b>&lt;north&gt;</b>") == 2
 
 
 def test_command_and_page_show_a_rejection_after_which_another_gateway_answered(context, timekeeper):
@@ -519,5 +578,5 @@ def test_command_and_page_show_a_rejection_after_which_another_gateway_answered(
     events = CommandRegistry(context).call("history", ["north"])["events"]
     rejection = 'tried north: 503 "<Full>"'
     assert [rejection in each["event"] for each in events] == [True, True, True, False]
-    assert [visible_text(page(context, q=query)).count(rejection) for query in ("north", "")] == [3, 1]
+    assert [visible_text(page(context, q=query)).count(rejection) for query in ("north", "")] == [3, 2]
     assert 'north rejected the last 3 calls: 503 "<Full>"' in visible_text(page(context))
