@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from workers.control.https import TlsSession
 
 READ_CHUNK_BYTES: Final = 65_536
+_FIRST_BYTES_OF_PROXY_HEADERS: Final = (b"P", b"\r")  # of the versions 1 and 2
 
 
 class ReadLimitExceeded(Exception):
@@ -58,9 +59,12 @@ class BufferedSocketStream:
             raise ReadLimitExceeded
         return self._pop_buffered_bytes(position + len(delimiter))
 
-    async def read_proxy_header(self) -> None:
+    async def read_proxy_header(self, is_optional: bool = False) -> None:
         """Read a PROXY protocol header and adopt its client address. Raise ProxyHeaderError if it is invalid."""
-        data = b""
+        data = await self._loop.sock_recv(self.connection, 1)
+        if is_optional and data not in _FIRST_BYTES_OF_PROXY_HEADERS:
+            self._buffer += data
+            return
         while (header := parse_proxy_header(data)) is None:
             if not (byte := await self._loop.sock_recv(self.connection, 1)):  # what follows may belong to TLS
                 raise ConnectionResetError

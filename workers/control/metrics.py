@@ -7,12 +7,14 @@ tables of name, help text and value function.
 
 from __future__ import annotations
 
+import asyncio
 import platform
 import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
+from ipaddress import ip_address
 from typing import Any, Final
 
 import h11
@@ -40,8 +42,10 @@ from proxy.shm.node_health import AWAITS_DATABASE_KEY, read_health_indicator
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
 from workers.control.child_processes import ForkedProcessRunner
+from workers.control.connections import BufferedSocketStream
 from workers.control.health import HealthStatus, collect_health_check_inputs, evaluate_current_health
 from workers.control.http_endpoint import (
+    REQUEST_READ_TIMEOUT_S,
     HttpEndpoint,
     HttpRejection,
     HttpResponse,
@@ -558,6 +562,14 @@ class MetricsEndpoint(HttpEndpoint):
         self._clock = clock
         self._cached_metrics = b""
         self._rendered_at = float("-inf")
+
+    async def handle_connection(self, stream: BufferedSocketStream) -> None:
+        """Serve one request. A load balancer in `[control] proxies` may send a PROXY header, or check without one."""
+        proxies = self._process_context.config.control.proxies
+        if stream.peer_ip and any(ip_address(stream.peer_ip) in network for network in proxies):
+            async with asyncio.timeout(REQUEST_READ_TIMEOUT_S):
+                await stream.read_proxy_header(is_optional=True)
+        await super().handle_connection(stream)
 
     def reject_if_not_allowed(self, request: h11.Request) -> None:
         """Raise `HttpRejection` unless the HTTP request is for the metrics or health paths and uses

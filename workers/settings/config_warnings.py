@@ -10,7 +10,12 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from workers.settings.cluster_rules import find_cluster_config_warnings
-from workers.settings.exposure import management_warnings, open_server_warnings, private_address_warnings
+from workers.settings.exposure import (
+    foreign_address_warnings,
+    management_warnings,
+    open_server_warnings,
+    private_address_warnings,
+)
 from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
@@ -30,6 +35,7 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     yield from open_server_warnings(config)
     yield from private_address_warnings(config)
     yield from management_warnings(config)
+    yield from foreign_address_warnings(config)
     yield from _tls_certificate_warnings(config.tls, now)
     yield from _tls_certificate_warnings(config.control.tls, now)
     yield from _ignored_policy_warnings(config)

@@ -7,6 +7,7 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING, Final
 
 from proxy.sip.uri import parse_uri
+from workers.system.kernel_addresses import is_assigned_address
 
 if TYPE_CHECKING:
     from workers.settings.gateways import GatewaySettings
@@ -87,3 +88,15 @@ def management_warnings(config: Config) -> Iterator[str]:
         yield "[control] api_token leaves /mi open to all local users: set password, accounts or token_closes_mi"
     if control.is_remote and control.certificate is None:
         yield "[control] http receives passwords in clear text: set certificate and key"
+
+
+def foreign_address_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each HTTP address that is another node's, as in a file that all nodes share."""
+    cluster = config.cluster
+    for setting, endpoint in (("[control] http", config.control.http), ("[metrics] listen", config.metrics.listen)):
+        if endpoint is None or cluster.bind is None or ip_address(endpoint.host).is_unspecified:
+            continue
+        is_virtual = endpoint.host in (*config.listen.hosts, *(tag.address for tag in cluster.tags.values()))
+        if not is_virtual and endpoint.host != cluster.bind.host and not is_assigned_address(endpoint.host):
+            remedy = f'name the interface, as in "eth0:{endpoint.port}"'
+            yield f"{setting} is not served on this node, which lacks the address {endpoint.host}: {remedy}"

@@ -23,6 +23,9 @@ def find_likely_mistakes(config: Config) -> Iterator[str]:
     for set_name, gateway_set in config.gateways.items():
         if not gateway_set.members and not gateway_set.table:
             yield f"[gateways.{set_name}] has no gateways: add [gateways.{set_name}.members] or table"
+        if gateway_set.order == "listed" and any(each.weight != 1 for each in gateway_set.members.values()):
+            remedy = "remove order, and give a spare gateway priority = 2"
+            yield f'[gateways.{set_name}] weight has no effect with order = "listed": {remedy}'
         for name, gateway in gateway_set.members.items():
             for problem in (*_credential_mistakes(gateway), *_address_mistakes(config, gateway)):
                 yield f"[gateways.{set_name}] {name}: {problem}"

@@ -271,3 +271,9 @@ def read_local_addresses() -> LocalAddressTable:
     with closing(NetlinkAddressWatcher()) as watcher:
         watcher.read_until_all_addresses_known()
         return watcher.table
+
+
+def is_assigned_address(host: str) -> bool:
+    """Return True if an IP address is this machine's. Unlike a test by binding, this ignores `ip_nonlocal_bind`."""
+    address = ipaddress.ip_address(host)
+    return address.is_loopback or read_local_addresses().has_address(address)

@@ -22,6 +22,7 @@ from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
 from workers.control.connections import BufferedSocketStream
 from workers.control.http_commands import HttpCommandEndpoint
+from workers.control.metrics import MetricsEndpoint
 from workers.settings.control import ControlSettings
 from workers.settings.exposure import management_warnings
 from workers.settings.value_types import Endpoint
@@ -338,3 +339,13 @@ def test_proxy_header_counts_only_from_listed_load_balancers(context, source, ex
     request = b"PROXY TCP4 198.51.100.7 10.0.0.1 4000 80\r\nPOST /mi HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}"
     raw_http_response(endpoint, request, source)
     assert senders == expected
+
+
+@pytest.mark.parametrize("header", [b"", b"PROXY TCP4 198.51.100.7 10.0.0.1 4000 80\r\n"])
+@pytest.mark.parametrize("source", ["10.0.0.9", "10.0.1.9"])
+def test_metrics_port_takes_an_optional_proxy_header_from_listed_load_balancers(context, header, source):
+    control = ControlSettings.model_validate({"proxies": ["10.0.0.0/24"]})
+    context.config = context.config.model_copy(update={"control": control})
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
+    response = raw_http_response(endpoint, header + b"GET /other HTTP/1.1\r\nHost: x\r\n\r\n", source)
+    assert response[9:12] == (b"400" if header and source == "10.0.1.9" else b"404")
