@@ -6,8 +6,9 @@ import inspect
 import re
 from collections.abc import Iterator
 
-from workers.cli.command_line import COMMANDS, CONFIG_ARGUMENT, Subcommand, SubcommandArgument
+from workers.cli.command_line import COMMANDS
 from workers.cli.quick_commands import DEFAULT_CONFIG_FILES
+from workers.cli.subcommands import CONFIG_ARGUMENT, Subcommand, SubcommandArgument
 
 HEAD = r""".\" Generated from the source by docs/generate.py. Do not edit.
 .TH SIPHERD 1 "" sipherd "User Commands"

@@ -285,6 +285,9 @@ STARTERS = {
     "workers.cli.quick_commands",
     "workers.cli.process_roles",
     "workers.cli.start",
+    "workers.cli.user_subcommands",
+    "workers.cluster_admin.agent",
+    "workers.cluster_admin.switchover",
     "workers.demo.node",
     "workers.demo.scenario",
 }

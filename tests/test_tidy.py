@@ -35,6 +35,7 @@ ALLOWED_SLEEPS = {
     "workers/control/client.py::_connect": ("in the command: until a server that has just begun takes commands"),
     "workers/control/reload.py::reload_server": "in the command: until the server has tried it",
     "workers/control/upgrade.py::upgrade_server": "in the command: until the upgrade has ended",
+    "workers/cluster_admin/switchover.py::wait_for": "in the command: until a node is ready, or serves",
     "workers/control/stop.py::stop_server": "in the command: until the server has ended",
     "workers/storage/database.py::Database.run_in_transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"

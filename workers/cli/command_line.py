@@ -9,14 +9,22 @@ import sys
 import time
 from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
-from proxy.errors import ConfigError, SipherdError
+from proxy.errors import SipherdError
 from workers.cli import quick_commands
-from workers.cli.quick_commands import DEFAULT_CONFIG_PATH
+from workers.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
+from workers.cli.subcommands import CONFIG_ARGUMENT, SIP_USER_ARGUMENT, Subcommand, add_subcommand, declare_argument
+from workers.cli.user_subcommands import (
+    USER_SUBCOMMANDS,
+    first_sql_url,
+    load_config_with_sql,
+    load_database_config,
+    read_password,
+    send_if_running,
+)
 from workers.control.subcommand_audit import AUDITED_SUBCOMMANDS, run_audited
 from workers.settings.text_files import read_text
 from workers.settings.toml_file import runtime_dir
@@ -24,75 +32,28 @@ from workers.settings.toml_file import runtime_dir
 if TYPE_CHECKING:
     from workers.settings.sections import Config
 
-CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., int | None])
 _EXIT_USAGE: Final = 2  # same exit status as argparse
-# an import of more users clears the whole credential cache
 _HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
 _COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
     "db": "Manage databases and users.",
     "cdr": "Process CDR files.",
-    "cluster": "Set up a pair of nodes with a virtual IP.",
+    "cluster": "Set up and operate a pair of nodes with a virtual IP.",
+    "user": "Show and change a customer's account.",
 }
 
 
-class SubcommandArgument(NamedTuple):
-    """Positional and keyword arguments for one `ArgumentParser.add_argument` call."""
-
-    names: tuple[str, ...]
-    argparse_options: dict[str, Any]
-
-
-class Subcommand(NamedTuple):
-    """One subcommand of the `sipherd` command line, such as `db import`, with its arguments and the
-    function that runs it.
-    """
-
-    name: str
-    handler: Callable[..., int | None]
-    arguments: tuple[SubcommandArgument, ...]
-    usage_of_unparsed_args: str  # usage text for free-form arguments, which may look like options
-
-
 COMMANDS: Final[list[Subcommand]] = []
+register_subcommand = partial(add_subcommand, COMMANDS)
 
 
-def register_subcommand(
-    name: str, *arguments: SubcommandArgument, extra_usage_text: str = ""
-) -> Callable[[CommandFunctionT], CommandFunctionT]:
-    """Return a decorator that registers a function as the subcommand `name` of `sipherd`.
-
-    The function's docstring becomes the help text. `extra_usage_text` is the usage text for
-    arguments that argparse does not parse.
-    """
-
-    def register(handler: CommandFunctionT) -> CommandFunctionT:
-        COMMANDS.append(Subcommand(name, handler, arguments, extra_usage_text))
-        return handler
-
-    return register
-
-
-def _declare_argument(*names: str, **options: Any) -> SubcommandArgument:
-    """Declare a subcommand argument, with the signature of `add_argument`."""
-    return SubcommandArgument(names, options)
-
-
-CONFIG_ARGUMENT: Final = _declare_argument(
-    *("-c", "--config"),
-    type=Path,
-    metavar="FILE",
-    default=DEFAULT_CONFIG_PATH,
-    help="configuration file (default: %(default)s)",
-)
-_KEEPALIVED_ARGUMENT: Final = _declare_argument(
+_KEEPALIVED_ARGUMENT: Final = declare_argument(
     "--keepalived",
     type=Path,
     metavar="FILE",
     default="/etc/keepalived/keepalived.conf",
     help="keepalived's file (default: %(default)s)",
 )
-_SIP_USER_ARGUMENT: Final = _declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
 class _PrintVersionAction(Action):
@@ -172,7 +133,7 @@ def run_server(config: Path) -> None:
     quick_commands.run(config)
 
 
-@register_subcommand("demo", _declare_argument("--keep", action="store_true", help="keep running for your softphone"))
+@register_subcommand("demo", declare_argument("--keep", action="store_true", help="keep running for your softphone"))
 def show_failover(keep: bool) -> int:
     """Show a failover between two local nodes during calls. Exit status 1 if a call is lost."""
     from workers.demo.scenario import run_demo
@@ -207,15 +168,9 @@ def check_config_and_policy(config: Path) -> None:
     from workers.settings.file import load_config
 
     settings = load_config(config)
-    from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_lint import lint_script
+    from workers.settings.policy_check import check_policy
 
-    file = settings.routing.script
-    code = compile_script(file)
-    script = run_script(code, file)
-    warnings = lint_script(code, script, file, settings, warnings=True)
-    if messages := [*settings.streams.websocket_origin_errors, *warnings]:
-        raise ConfigError(messages)
+    script = check_policy(settings)
     print(f"{config}: no errors.")
     from workers.settings.config_warnings import (
         describe_policy,
@@ -239,18 +194,18 @@ def check_config_and_policy(config: Path) -> None:
 
 @register_subcommand(
     "explain",
-    _declare_argument("number", nargs="?", default="", metavar="NUMBER", help="the called number, USER@DOMAIN or URI"),
-    _declare_argument("--from", dest="caller", default="", metavar="USER", help="the caller: USER, USER@DOMAIN or URI"),
-    _declare_argument("--gateway", default="", metavar="NAME", help="simulate a call that comes from this gateway"),
-    _declare_argument("--source", default="", metavar="IP[:PORT]", help="the address that the call comes from"),
-    _declare_argument("--header", dest="headers", action="append", default=[], metavar="LINE", help="a further header"),
-    _declare_argument("--time", dest="when", default="", metavar="TIME", help="the time, such as 2030-12-24T18:00"),
-    _declare_argument("--policy", type=Path, metavar="FILE", help="a policy other than the running one"),
-    _declare_argument(
+    declare_argument("number", nargs="?", default="", metavar="NUMBER", help="the called number, USER@DOMAIN or URI"),
+    declare_argument("--from", dest="caller", default="", metavar="USER", help="the caller: USER, USER@DOMAIN or URI"),
+    declare_argument("--gateway", default="", metavar="NAME", help="simulate a call that comes from this gateway"),
+    declare_argument("--source", default="", metavar="IP[:PORT]", help="the address that the call comes from"),
+    declare_argument("--header", dest="headers", action="append", default=[], metavar="LINE", help="a further header"),
+    declare_argument("--time", dest="when", default="", metavar="TIME", help="the time, such as 2030-12-24T18:00"),
+    declare_argument("--policy", type=Path, metavar="FILE", help="a policy other than the running one"),
+    declare_argument(
         "--replay", action="extend", nargs="+", default=[], metavar="FILE", help="CDR files; - is standard input"
     ),
-    _declare_argument("--encoding", metavar="NAME", help="their encoding, if not UTF-8 or UTF-16"),
-    _declare_argument(
+    declare_argument("--encoding", metavar="NAME", help="their encoding, if not UTF-8 or UTF-16"),
+    declare_argument(
         "--allow",
         action="append",
         choices=("tasks", "http", "sql", "sql-writes"),
@@ -258,7 +213,7 @@ def check_config_and_policy(config: Path) -> None:
         metavar="KIND",
         help="really run the policy's tasks, http, sql or sql-writes",
     ),
-    _declare_argument("--json", action="store_true", help="print JSON"),
+    declare_argument("--json", action="store_true", help="print JSON"),
     CONFIG_ARGUMENT,
 )
 def explain_routing(**arguments: Any) -> int:
@@ -278,10 +233,10 @@ def explain_routing(**arguments: Any) -> int:
 
 @register_subcommand(
     "keygen",
-    _declare_argument(
+    declare_argument(
         "file", nargs="?", type=Path, default="cluster.key", help="secret key file (default: %(default)s)"
     ),
-    _declare_argument("--node", metavar="ID", default="ID", help="this node's ID, used in the printed peer_keys line"),
+    declare_argument("--node", metavar="ID", default="ID", help="this node's ID, used in the printed peer_keys line"),
 )
 def keygen(file: Path, node: str) -> None:
     """Generate a key pair for [cluster]. If the file exists, only print its public key."""
@@ -301,8 +256,8 @@ def keygen(file: Path, node: str) -> None:
 
 @register_subcommand(
     "cluster init",
-    _declare_argument("addresses", nargs="+", metavar="ADDRESS", help="the permanent IP address of each node"),
-    _declare_argument("--virtual-ip", required=True, metavar="IP", help="the address for phones and carriers"),
+    declare_argument("addresses", nargs="+", metavar="ADDRESS", help="the permanent IP address of each node"),
+    declare_argument("--virtual-ip", required=True, metavar="IP", help="the address for phones and carriers"),
     _KEEPALIVED_ARGUMENT,
     CONFIG_ARGUMENT,
 )
@@ -327,7 +282,7 @@ def cluster_export(config: Path) -> None:
 
 @register_subcommand(
     "cluster join",
-    _declare_argument("--node", type=int, metavar="ID", help="this node's ID (default: the peer with a local address)"),
+    declare_argument("--node", type=int, metavar="ID", help="this node's ID (default: the peer with a local address)"),
     _KEEPALIVED_ARGUMENT,
     CONFIG_ARGUMENT,
 )
@@ -341,10 +296,13 @@ def cluster_join(node: int | None, keepalived: Path, config: Path) -> None:
     print(*join_cluster(config, b"" if sys.stdin.isatty() else sys.stdin.buffer.read(), node, keepalived), sep="\n")
 
 
+COMMANDS.extend(CLUSTER_SUBCOMMANDS)
+
+
 @register_subcommand(
     "convert",
-    _declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
-    _declare_argument(
+    declare_argument("script", type=Path, help="opensips.cfg or kamailio.cfg"),
+    declare_argument(
         *("-o", "--output"),
         dest="directory",
         type=Path,
@@ -352,7 +310,7 @@ def cluster_join(node: int | None, keepalived: Path, config: Path) -> None:
         default="converted",
         help="output directory (default: %(default)s)",
     ),
-    _declare_argument(
+    declare_argument(
         *("-A", "--define"),
         dest="names",
         action="append",
@@ -360,7 +318,7 @@ def cluster_join(node: int | None, keepalived: Path, config: Path) -> None:
         default=[],
         help="define a preprocessor name, like Kamailio's -A",
     ),
-    _declare_argument(
+    declare_argument(
         "--compare",
         metavar="PROGRAM",
         help="write no files: run test calls through kamailio or opensips and through sipherd, and compare the results",
@@ -390,7 +348,7 @@ def ctl(config: Path, words: list[str]) -> int:
 @register_subcommand(
     "health",
     CONFIG_ARGUMENT,
-    _declare_argument("--watch", action="store_true", help="keep running and print a line for each change"),
+    declare_argument("--watch", action="store_true", help="keep running and print a line for each change"),
 )
 def report_server_health(config: Path, watch: bool) -> int:
     """Check the health of the server.
@@ -417,8 +375,8 @@ def show_supervisor_pid(config: Path) -> int:
 
 @register_subcommand(
     "backup",
-    _declare_argument("archive", type=Path, help="the file to write, such as sipherd.tar.gz"),
-    _declare_argument(
+    declare_argument("archive", type=Path, help="the file to write, such as sipherd.tar.gz"),
+    declare_argument(
         "--include", action="append", type=Path, default=[], metavar="FILE", help="a further file or directory"
     ),
     CONFIG_ARGUMENT,
@@ -432,10 +390,10 @@ def back_up_node(archive: Path, include: list[Path], config: Path) -> None:
 
 @register_subcommand(
     "restore",
-    _declare_argument("archive", type=Path, help="a file that `sipherd backup` has written"),
-    _declare_argument("--check", action="store_true", help="only verify the archive"),
-    _declare_argument("--first-node", action="store_true", help="also restore replicated data, which no peer has"),
-    _declare_argument(
+    declare_argument("archive", type=Path, help="a file that `sipherd backup` has written"),
+    declare_argument("--check", action="store_true", help="only verify the archive"),
+    declare_argument("--first-node", action="store_true", help="also restore replicated data, which no peer has"),
+    declare_argument(
         "--all-files", action="store_true", help="also restore files outside the configuration's directory"
     ),
     CONFIG_ARGUMENT,
@@ -448,6 +406,9 @@ def restore_node(archive: Path, check: bool, first_node: bool, all_files: bool, 
         print(verify_backup(archive))
     else:
         restore_backup(archive, config, print, first_node, all_files)
+
+
+COMMANDS.extend(USER_SUBCOMMANDS)
 
 
 @register_subcommand("db create", CONFIG_ARGUMENT)
@@ -476,7 +437,7 @@ def db_check(config: Path) -> None:
     from workers.storage.gateway_tables import describe_invalid_rows
     from workers.storage.opensips_differences import list_incompatibilities_with_opensips
 
-    settings = _load_config_file(config)
+    settings = load_database_config(config)
     for number, url in enumerate(settings.storage.urls):
         for line in setup.describe_schema(url):
             print(f"database {number}: {line}.")
@@ -494,35 +455,39 @@ def db_check(config: Path) -> None:
         raise SystemExit(1)
 
 
-@register_subcommand("db add-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("db add-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_add_user(user: str, config: Path) -> None:
     """Add a user or change a password. The password is prompted for, or read from stdin."""
     from workers.provisioning import commands
 
-    commands.add_user(_load_config_with_sql(config), _send_if_running, user, _read_password)
+    commands.add_user(load_config_with_sql(config), send_if_running, user, read_password)
 
 
-@register_subcommand("db remove-user", _SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("db remove-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_remove_user(user: str, config: Path) -> None:
     """Remove a user, including aliases and registrations. Exit status 1 if not found."""
     from workers.provisioning import commands
 
-    commands.remove_user(_load_config_with_sql(config), _send_if_running, user)
+    commands.remove_user(load_config_with_sql(config), send_if_running, user)
 
 
 @register_subcommand("db users", CONFIG_ARGUMENT)
 def list_database_users(config: Path) -> None:
-    """List the users, one per line."""
+    """List the users, one per line. Suspended ones are marked, or for a pipe named on standard error."""
     from workers.storage import subscribers
 
-    for user in subscribers.list_subscribers(_first_sql_url(_load_config_file(config))):
-        print(user)
+    url = first_sql_url(load_database_config(config))
+    suspended = set(subscribers.list_subscribers(url, only_suspended=True))
+    for user in subscribers.list_subscribers(url):
+        print(user + "  suspended" * (user in suspended and sys.stdout.isatty()))
+    for user in () if sys.stdout.isatty() else sorted(suspended):
+        print(f"{user} is suspended.", file=sys.stderr)
 
 
 @register_subcommand(
     "db import",
-    _declare_argument("file", help="a CSV file, or - for standard input"),
-    _declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    declare_argument("file", help="a CSV file, or - for standard input"),
+    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
     CONFIG_ARGUMENT,
 )
 def db_import(file: str, encoding: str | None, config: Path) -> None:
@@ -533,15 +498,15 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
     from workers.provisioning import commands
     from workers.provisioning.user_csv import UserImport
 
-    settings = _load_config_with_sql(config)
-    commands.import_csv(settings, _send_if_running, file, lambda data: UserImport(data, encoding, settings))
+    settings = load_config_with_sql(config)
+    commands.import_csv(settings, send_if_running, file, lambda data: UserImport(data, encoding, settings))
 
 
 @register_subcommand(
     "db import-aliases",
-    _declare_argument("file", help="a CSV file, or - for standard input"),
-    _declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
-    _declare_argument("--move", action="store_true", help="allow taking aliases from other users"),
+    declare_argument("file", help="a CSV file, or - for standard input"),
+    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    declare_argument("--move", action="store_true", help="allow taking aliases from other users"),
     CONFIG_ARGUMENT,
 )
 def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path) -> None:
@@ -552,8 +517,8 @@ def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path)
     from workers.provisioning import commands
     from workers.provisioning.alias_csv import AliasImport
 
-    settings = _load_config_with_sql(config)
-    commands.import_csv(settings, _send_if_running, file, lambda data: AliasImport(data, encoding, settings, move))
+    settings = load_config_with_sql(config)
+    commands.import_csv(settings, send_if_running, file, lambda data: AliasImport(data, encoding, settings, move))
 
 
 @register_subcommand("db export", CONFIG_ARGUMENT)
@@ -561,64 +526,20 @@ def db_export(config: Path) -> None:
     """Write the users and their password hashes to standard output as CSV."""
     from workers.provisioning.user_csv import export_users
 
-    settings = _load_config_file(config)
-    print(export_users(_first_sql_url(settings), settings), end="")
-
-
-def _load_config_file(config: Path) -> Config:
-    from workers.settings.file import load_config
-    from workers.settings.secret_values import NeededSecrets
-
-    return load_config(config, NeededSecrets.DATABASES)
-
-
-def _read_password() -> str:
-    """Read a password from the first line of stdin, or prompt twice on a terminal."""
-    try:
-        password = _prompt_password_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
-        password.encode()
-    except EOFError:
-        raise SipherdError("no password was given") from None
-    except UnicodeError:
-        raise SipherdError("the password is not valid UTF-8, which phones use for the digest") from None
-    return password
-
-
-def _prompt_password_twice() -> str:
-    from getpass import getpass
-
-    while True:
-        password = getpass()
-        if password and getpass("Repeat password: ") == password:
-            return password
-        print("The passwords were empty or did not match.", file=sys.stderr)
-
-
-def _send_if_running(config: Config, method: str, params: dict[str, str]) -> None:
-    """Send a command to the server, if it is running, and ignore the result."""
-    from workers.control.client import ServerNotRunning, send_command
-
-    with suppress(ServerNotRunning):
-        send_command(config.node.runtime_dir, method, params)
-
-
-def _load_config_with_sql(config: Path) -> Config:
-    """Load the configuration, and raise SipherdError if it has no SQL database."""
-    settings = _load_config_file(config)
-    _first_sql_url(settings)
-    return settings
+    settings = load_database_config(config)
+    print(export_users(first_sql_url(settings), settings), end="")
 
 
 @register_subcommand("db rows", CONFIG_ARGUMENT)
 def list_provisioned_rows(config: Path) -> None:
     """List users, domains, addresses and gateways as input for `db diff` on another node."""
-    for line in _list_provisioned_rows(_load_config_file(config)):
+    for line in _list_provisioned_rows(load_database_config(config)):
         print(line)
 
 
 @register_subcommand(
     "db diff",
-    _declare_argument(
+    declare_argument(
         "file", nargs="?", type=Path, help="output of `sipherd db rows` on the other node (default: stdin)"
     ),
     CONFIG_ARGUMENT,
@@ -634,7 +555,7 @@ def db_diff(file: Path | None, config: Path) -> None:
         raise SipherdError(setup.DB_DIFF_USAGE_HINT)
     remote_listing = setup.parse_db_rows_command_output((read_text(file) if file else sys.stdin.read()).split("\n"))
     differences = setup.diff_record_listings(
-        setup.parse_db_rows_command_output(_list_provisioned_rows(_load_config_file(config))), remote_listing
+        setup.parse_db_rows_command_output(_list_provisioned_rows(load_database_config(config))), remote_listing
     )
     for line in differences or ["no differences"]:
         print(f"{line}.")
@@ -651,7 +572,7 @@ def _list_provisioned_rows(config: Config) -> list[str]:
     from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
     from workers.storage import setup
 
-    url = _first_sql_url(config)
+    url = first_sql_url(config)
     return setup.list_record_checksums(url, config.cluster.provisioned or DEFAULT_REPLICATED_TABLES)
 
 
@@ -662,20 +583,13 @@ def _writable_urls(config: Config) -> Iterator[str]:
     return filter_writable_database_urls(config.storage.sql_urls)
 
 
-def _first_sql_url(config: Config) -> str:
-    """Return the URL of the first SQL database, which holds users and other provisioned data."""
-    if not config.storage.sql_urls:
-        raise SipherdError("Users and domains need an SQL database in [storage] urls.")
-    return config.storage.sql_urls[0]
-
-
 def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -> int:
     """Call `operation` with the URL of each database in `[storage] urls`, and print the messages that it returns.
 
     `config` is the path of the configuration file. Return the total number of messages.
     """
     message_count = 0
-    for number, url in enumerate(_load_config_file(config).storage.urls):
+    for number, url in enumerate(load_database_config(config).storage.urls):
         messages = operation(url)
         for message in messages or ["nothing to do"]:
             print(f"database {number}: {message}.")
@@ -685,8 +599,8 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
 
 @register_subcommand(
     "cdr merge",
-    _declare_argument("files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
-    _declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
+    declare_argument("files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
+    declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
 )
 def cdr_merge(files: list[str], encoding: str | None) -> int:
     """Print one CDR per call from the CDR files of all nodes.
@@ -700,9 +614,9 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
 
 @register_subcommand(
     "cdr replay",
-    _declare_argument("files", nargs="*", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
-    _declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
-    _declare_argument("--forget-gaps", action="store_true", help="stop reporting gaps whose files are lost"),
+    declare_argument("files", nargs="*", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
+    declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
+    declare_argument("--forget-gaps", action="store_true", help="stop reporting gaps whose files are lost"),
     CONFIG_ARGUMENT,
 )
 def cdr_replay(files: list[str], encoding: str | None, forget_gaps: bool, config: Path) -> int:
@@ -715,7 +629,7 @@ def cdr_replay(files: list[str], encoding: str | None, forget_gaps: bool, config
     if not files and not forget_gaps:
         print("sipherd: name the CDR files to replay.", file=sys.stderr)
         return _EXIT_USAGE
-    settings = _load_config_file(config)
+    settings = load_database_config(config)
     if not settings.storage.sql_urls:
         raise SipherdError("The CDR tables need an SQL database in [storage] urls.")
     urls = {f"database {settings.storage.urls.index(url)}": url for url in _writable_urls(settings)}
@@ -724,7 +638,7 @@ def cdr_replay(files: list[str], encoding: str | None, forget_gaps: bool, config
 
 @register_subcommand(
     "table check",
-    _declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
+    declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
     CONFIG_ARGUMENT,
 )
 def check_shared_table_file(file: Path | None, config: Path) -> None:

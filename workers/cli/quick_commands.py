@@ -125,18 +125,30 @@ def run_control_command(config: Path, method: str, params: list[str]) -> int:
         _print_error(response["error"])
         return ExitStatus.FAILED
     if os.isatty(1):
-        from workers.cli.readable_values import humanize_command_result
+        from workers.cli.readable_values import humanize_command_result, label_phone_states, wrap_list_item
 
         result = humanize_command_result(response["result"])
         columns = os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH
         if method in _UL_DUMP_COMMANDS:
             result = fit_rows_to_width(flatten_ul_dump(result), columns)
         elif method == "phone_list":
+            result = label_phone_states(result)
             result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(_INDENT))
+        elif method == "warnings":
+            # Nested lists are printed line by line.
+            width = columns - len(_INDENT)
+            result["Warnings"] = [wrap_list_item(text, width) for text in result["Warnings"]]
         print(*format_result_lines(result), sep="\n")
     else:
         print(_format_indented_json(response["result"]))
+    warn_of_pending_nodes(response)
     return 0
+
+
+def warn_of_pending_nodes(response: dict[str, Any]) -> None:
+    """Print on which nodes of the cluster a command's change is not known to be in effect."""
+    for reason in response.get("pending", ()):
+        print(f"sipherd: warning: not in effect on every node: {_format_table_cell(reason)}.", file=sys.stderr)
 
 
 def _print_ctl_help(subject: str) -> int:

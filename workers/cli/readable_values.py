@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+from textwrap import wrap
 from typing import Any, Final
 
 from proxy.dialog.states import DialogState
 from proxy.registrar.methods import ALL_METHODS_MASK, METHOD_BITS, OTHER_METHOD_BIT
+from workers.runtime.phone_states import PHONE_STATE_LABELS
 
 _UNIX_TIME_FIELD_NAMES: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
 # The result already has these as local time too.
@@ -31,6 +33,17 @@ def humanize_command_result(value: Any) -> Any:
         for name, item in value.items()
         if _DATE_FIELD_BY_UNIX_TIME_FIELD.get(name) not in value
     }
+
+
+def label_phone_states(result: dict[str, Any]) -> dict[str, Any]:
+    """Return the result of `phone_list` with the names that the status page has for the states."""
+    phones = [row | {"state": PHONE_STATE_LABELS.get(row["state"], row["state"])} for row in result["Phones"]]
+    return {PHONE_STATE_LABELS.get(name, name): value for name, value in result.items()} | {"Phones": phones}
+
+
+def wrap_list_item(text: str, width: int) -> list[str]:
+    """Return the lines of a sentence in a bulleted list."""
+    return wrap(f"{text}.", width, initial_indent="- ", subsequent_indent="  ", break_long_words=False)
 
 
 def _readable_number(name: str, number: int, fields: dict[str, Any]) -> Any:

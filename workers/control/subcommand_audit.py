@@ -22,6 +22,11 @@ AUDITED_SUBCOMMANDS: Final = frozenset(
         "db remove-user",
         "db import",
         "db import-aliases",
+        "user suspend",
+        "user resume",
+        "user set-password",
+        "user add-number",
+        "user remove-number",
     }
 )
 

@@ -20,6 +20,7 @@ from sqlalchemy import (
     delete,
     insert,
     inspect,
+    literal_column,
     select,
     update,
 )
@@ -359,11 +360,14 @@ class _SubscriberBatchWriter:
             raise InvalidSubscriberError(index, "id", reason)
 
 
-def list_subscribers(url: str) -> list[str]:
+def list_subscribers(url: str, only_suspended: bool = False) -> list[str]:
     """Return all subscribers as user@domain, sorted by domain and name."""
 
     def operation(connection: Connection) -> list[str]:
-        rows = connection.execute(select(_subscriber_columns.username, _subscriber_columns.domain))
+        query = select(_subscriber_columns.username, _subscriber_columns.domain)
+        if only_suspended and "suspended" not in connection.execute(ALL_SUBSCRIBERS_QUERY.limit(0)).keys():  # noqa: SIM118
+            return []
+        rows = connection.execute(query.where(literal_column("suspended") == 1) if only_suspended else query)
         users = sorted((normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows)
         return [f"{name}@{domain}" for domain, name in users]
 

@@ -30,7 +30,7 @@ from tests.support.recorded import recorded, sections
 from tests.support.streams.pki import certificate
 from tests.support.workers.control_client import run_cli
 from workers import cli
-from workers.cli import command_line, quick_commands
+from workers.cli import quick_commands, user_subcommands
 from workers.cli.quick_commands import format_help_lines, parse_params
 from workers.control import client
 from workers.control.client import send_command
@@ -216,7 +216,13 @@ def test_ctl_output_fits_terminal_width(columns, width, tmp_path, capsys, monkey
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 1)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
     assert ctl_output("version", result={"Server": "x"}) == (0, "Server  x\n", "")
-    listed = {"there": 1, "Phones": [PHONE]}
+    listed = {"there": 1, "Phones": [{"state": "asleep"} | PHONE]}
+    assert ctl_output("phone_list", result=listed)[1].startswith("online  1\n")
+    assert "asleep" not in ctl_output("phone_list", result=listed)[1]
+    lines = ctl_output("warnings", result={"Policy": "p", "Warnings": ["word " * 30, "short"]})[1].splitlines()
+    assert (max(map(len, lines)) <= width, lines[-1]) == (True, "    - short.")
+    pending = ctl_output("lb_resize", result="OK", pending=["node 2 is unreachable"])
+    assert pending == (0, "OK\n", "sipherd: warning: not in effect on every node: node 2 is unreachable.\n")
     for method, result in (("ul_dump", DUMP), ("usrloc:dump", DUMP), ("phone_list", listed)):
         last = ctl_output(method, result=result)[1].splitlines()[-1]
         assert (len(last), last[-2:]) == (width, "..")
@@ -356,7 +362,7 @@ def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
     typed = iter(["", "night", "nihgt", "night", "night"])
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", lambda *_: next(typed))
-    assert command_line._read_password() == "night"
+    assert user_subcommands.read_password() == "night"
     assert [*typed] == []
     assert capsys.readouterr().err == 2 * "The passwords were empty or did not match.\n"
 
@@ -366,7 +372,7 @@ def test_piped_password_is_first_line_unstripped_in_utf_8(errors, monkeypatch):
     def read_password(stdin: bytes) -> str:
         piped = io.TextIOWrapper(io.BytesIO(stdin), "utf-8", errors, newline="\n")
         monkeypatch.setattr("sys.stdin", piped)
-        return command_line._read_password()
+        return user_subcommands.read_password()
 
     assert read_password(b" a b \r\nmore\n") == " a b "
     with pytest.raises(SipherdError, match="not valid UTF-8"):

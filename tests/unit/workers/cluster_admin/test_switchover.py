@@ -1,0 +1,68 @@
+"""When a switchover or maintenance is refused, and when it counts as done."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.errors import SipherdError
+from workers.cluster_admin import switchover
+from workers.cluster_admin.switchover import ServiceMover
+
+
+class Server:
+    """Node 1 of a pair. After a handover, the lease moves at once, and the address at the third look."""
+
+    def __init__(self):
+        self.holder = self.address_holder = 1
+        self.problems, self.commands, self.looks_until_move, self.has_keepalived = [], [], 0, True
+
+    def call(self, _directory, method, *params):
+        if method != "cluster_status":
+            self.commands.append((method, *params))
+        if method == "cluster_hand_over" and self.has_keepalived:
+            self.holder, self.looks_until_move = 3 - self.holder, 3
+        self.looks_until_move -= 1
+        self.address_holder = self.address_holder if self.looks_until_move else self.holder
+        failover = {
+            "ready": not self.problems,
+            "problems": self.problems,
+            "maintenance": False,
+            "leases": [{"holder": self.holder, "reason": ""}],
+            "members": [{"node_id": node, "has_virtual_ip": node == self.address_holder} for node in (1, 2)],
+        }
+        return {"Failover": failover, "Clusters": [{"node_id": 1}]}
+
+
+@pytest.fixture
+def server(monkeypatch):
+    server = Server()
+    monkeypatch.setattr(switchover, "call_server", server.call)
+    monkeypatch.setattr(switchover, "wait_for", lambda condition, _: any(condition() for _ in range(9)))
+    return server
+
+
+@pytest.mark.parametrize("problems", [[], ["on node 1, no media relay responds"]])
+def test_switchover_waits_for_the_address_and_may_leave_a_faulty_node(server, problems):
+    server.problems = problems
+    assert ServiceMover(Path()).switch_over() == "Node 2 serves now, in place of node 1."
+    assert server.address_holder == 2
+
+
+@pytest.mark.parametrize(
+    "problem", ["node 2 is down or unreachable", "on node 2, maintenance is on", "the policy differs between nodes"]
+)
+@pytest.mark.parametrize("action", [ServiceMover.switch_over, ServiceMover.begin_maintenance])
+def test_refusal_gives_the_reason_and_changes_nothing(server, problem, action):
+    server.problems = [problem]
+    with pytest.raises(SipherdError, match=problem):
+        action(ServiceMover(Path()))
+    assert not server.commands
+
+
+def test_maintenance_does_not_begin_if_the_address_stays(server):
+    server.has_keepalived = False
+    with pytest.raises(SipherdError, match="node 1 still serves"):
+        ServiceMover(Path()).begin_maintenance()
+    assert server.commands == [("cluster_hand_over",)]

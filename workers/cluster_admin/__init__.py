@@ -1,0 +1,1 @@
+"""`sipherd cluster apply`, `switchover` and `maintenance`, which change a running cluster from any of its nodes."""
