@@ -611,6 +611,14 @@ TAKEOVER_ERRORS: Final = declare_counter("sipherd:takeover_errors")
 """Reset probes that could not be sent, and TCP handshakes that came too fast to be recorded for them."""
 TAKEOVER_ACK_FALLBACKS: Final = declare_counter("sipherd:takeover_ack_fallbacks")
 """Reset probes sent as SYN instead of ACK, because the handshake was not recorded or the reset helper was down."""
+DATAGRAMS_DROPPED_WITHOUT_LEASE: Final = declare_counter("sipherd:datagrams_without_lease")
+"""Messages dropped because they arrived on a virtual IP whose lease this node does not hold."""
+DIALOG_CHANGES_LOST: Final = declare_counter("sipherd:dialog_changes_lost")
+"""Changes of calls that were dropped because the dialog table stayed full or locked."""
+OWN_REQUESTS_CHALLENGED: Final = declare_counter("sipherd:own_requests_challenged")
+"""In-dialog requests of the server that failed because it had no valid credentials for the party."""
+MEDIA_MOVES_WITHOUT_AUDIO: Final = declare_counter("sipherd:media_moves_without_audio")
+"""Moves after which the new relay received no audio from a party that should send some."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)
