@@ -189,7 +189,7 @@ def send(pair, name, *params):
 
 def count_forwarded(pair, name):
     """A removal may find nothing, because replication was faster."""
-    results = ("OK", "404") if name == "pike_rm" else ("OK",)
+    results = ("OK", "404") if name in ("pike_rm", "auth_drop") else ("OK",)
     return sum(pair.active.log.count(f"source=node:2 interface=cluster action={name} result={x}") for x in results)
 
 

@@ -39,13 +39,14 @@ class ServiceMover:
 
     def __init__(self, directory: Path, ignores_differences: bool = False) -> None:
         self._directory, self._ignores_differences = directory, ignores_differences
-        self._own_id, self._failover = 0, dict[str, Any]()
+        self._own_id = 0
+        self._failover: dict[str, Any] = {}
         self._read_status()
 
     def _read_status(self) -> dict[str, Any]:
         """Read the cluster's state again, and return its `Failover` part."""
         status = call_server(self._directory, "cluster_status")
-        self._failover = status.get("Failover", {})
+        self._failover = dict(status.get("Failover", {}))
         self._own_id = next((cluster["node_id"] for cluster in status["Clusters"]), 0)
         return self._failover
 

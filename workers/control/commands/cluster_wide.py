@@ -54,6 +54,9 @@ class ClusterWideChange:
             return self._run_and_replicate()
         if self._scope != Scope.EVERY_NODE:
             raise CommandError(FORBIDDEN, "This command is not accepted from another node")
+        if self._request.method == "auth_drop":
+            # Its DROP_CREDENTIALS frame came first, and has denied a deleted user. A second drop would undo that.
+            raise CommandError(NOT_FOUND, "Already dropped")
         return self._run_here()
 
     def _run_here(self) -> Any:
