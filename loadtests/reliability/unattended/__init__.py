@@ -1,0 +1,1 @@
+"""The pair of docs/provider.md on machines that boot systemd, through the events of its life."""
