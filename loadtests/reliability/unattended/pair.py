@@ -129,9 +129,10 @@ class MachinePair:
     @contextmanager
     def expect_no_failover(self) -> Iterator[None]:
         """Raise ServerFailed if the standby's keepalived takes the virtual IP before the pair is ready again."""
-        standby, since = self.standby, time.time()
+        node, since = self.standby.node, time.time()
         yield
         self.wait_until_ready()
+        standby = self.machines[node]
         if "Entering MASTER" in standby.run(f"journalctl --unit=keepalived --since=@{since:.3f} --output=cat"):
             raise ServerFailed(f"{standby.name} has taken the virtual IP without need")
 
