@@ -22,7 +22,7 @@ from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
 from workers.settings.sections import Config
 from workers.settings.toml_file import read_config_text
 from workers.settings.value_types import Endpoint, parse_endpoint
-from workers.system.kernel_sockets import is_local_address
+from workers.system.kernel_addresses import is_assigned_address
 from workers.system.systemd_units import SystemdUnits
 
 _KEY_FILE: Final = "cluster.key"
@@ -69,7 +69,7 @@ def _number_nodes(own_id: int, endpoints: list[Endpoint], virtual_ip: str) -> di
     """Assign the node IDs. This node keeps its own, which its stored calls and CDRs have."""
     if len(endpoints) < 2 or len({virtual_ip, *(each.host for each in endpoints)}) <= len(endpoints):
         raise SipherdError("give the permanent addresses of at least two nodes, and another address as the virtual IP")
-    own = next((each for each in endpoints if is_local_address(each.host)), None)
+    own = next((each for each in endpoints if is_assigned_address(each.host)), None)
     if own is None:
         raise SipherdError("none of the nodes' addresses is assigned to this host")
     free_ids = (number for number in count(1) if number != own_id)

@@ -21,7 +21,7 @@ from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import read_config_text
 from workers.system.durable_files import sync_new_entry
-from workers.system.kernel_sockets import is_local_address
+from workers.system.kernel_addresses import is_assigned_address
 from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
 from workers.system.systemd_units import SystemdUnits
 
@@ -78,7 +78,7 @@ def join_cluster(path: Path, data: bytes, node_id: int | None, keepalived_file: 
 
 def _find_own_id(peer_hosts: dict[int, str], given_id: int | None) -> int:
     if given_id is None:
-        found = [node for node, host in peer_hosts.items() if any(map(is_local_address, look_up_host(host)))]
+        found = [node for node, host in peer_hosts.items() if any(map(is_assigned_address, look_up_host(host)))]
     else:
         found = [node for node in peer_hosts if node == given_id]
     if len(found) != 1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import shutil
 import time
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from typing import Final
 
 from loadtests.machine.booted import BootedMachine
 from loadtests.nodes.servers import ServerFailed, wait_until
+from loadtests.phones.wire import SAMPLE_AUDIO_SDP
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 from loadtests.reliability.unattended.manual import Package, find_code_block
 from loadtests.reliability.unattended.pair import SERVICES, MachinePair, run_ctl
@@ -179,9 +181,10 @@ class PairEvents:
             new.boot()
 
     def check_recipes(self) -> None:
-        """Try the standby's journal, the sandbox and the manual's fail2ban jail."""
+        """Try the standby's journal, the sandbox, recording and the manual's fail2ban jail."""
         machine = self._pair.standby
         self._check_journal(machine)
+        self._check_recording(machine)
         unit = "sed -n '/^User=/,/^$/s/^[A-Z].*/--property=&/p' /lib/systemd/system/sipherd.service"
         python = f'/opt/sipherd/bin/python -c "{_CFFI_CALLBACK}"'
         machine.run(f'mapfile -t sandbox < <({unit}); systemd-run --wait --pipe "${{sandbox[@]}}" {python}')
@@ -204,6 +207,16 @@ class PairEvents:
         expect(wait_until(lambda: "process replaced" in machine.run(query), 10.0, 0.5), "a warning has no priority")
         expect("mode is different" not in machine.run(query), "systemd complains about a directory")
         expect(machine.run("journalctl --boot --quiet --identifier=rtpengine"), "rtpengine logs under another name")
+
+    def _check_recording(self, machine: BootedMachine) -> None:
+        setting = re.findall(r"`(recording-method = \w+)`", self._pair.package.read_page("media.md"))[0]
+        machine.run(f"sed -i 's/^recording-method = .*/{setting}/' /etc/rtpengine/rtpengine.conf")
+        machine.run("systemctl restart rtpengine-daemon")
+        sdp = SAMPLE_AUDIO_SDP
+        offer = f"1 d7:call-id1:17:command5:offer8:from-tag1:a11:record call3:yes3:sdp{len(sdp)}:{sdp}e"
+        machine.run("dd bs=4096 iflag=fullblock status=none >/dev/udp/127.0.0.1/2223", offer)
+        find_recordings = partial(machine.run, "find /var/spool/rtpengine -name '*.pcap'", check=False)
+        expect(wait_until(lambda: ".pcap" in find_recordings(), 10.0, 0.5), "rtpengine does not record")
 
     def remove(self) -> None:
         """Remove and then purge the standby's package. Nothing can follow this event."""
