@@ -13,8 +13,8 @@ With --first, the pair is set up with that package and its manual. The run ends 
 Events: kill-sipherd, kill-keepalived, kill-health and kill-rtpengine (SIGKILL for that service of the active node),
 kill-standby (for all of the standby's), stall-rtpengine (three seconds), stop-rtpengine, reboot, power-cut,
 late-interface, forgotten-service (a boot without sipherd-health), upgrade-power-cut, restore (on a new machine), and
-recipes (journal, sandbox, recording and fail2ban). A call may fail only while its node has no relay, or if it changed in
-the last moment before a power cut. The report counts those calls as "excused".
+recipes (journal, sandbox, recording and fail2ban). A call may fail only while its node has no relay, or if it
+changed in the last moment before a power cut. The report counts those calls as "excused".
 
 Needs root, cgroup2, loop devices, overlayfs, systemd-container and mmdebstrap. A missing --image is built first.
 Exit status: 1 if a check fails, 77 if the machines are not permitted.
