@@ -40,7 +40,7 @@ _HEARTBEAT_NODE_STATE_SLICE = slice(
 _LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
-_FRAME_KINDS_WITHOUT_LINK_CHECK = (FrameKind.DATA, FrameKind.ACK, FrameKind.HEARTBEAT)
+_FRAME_KINDS_WITHOUT_LINK_CHECK = (FrameKind.DATA, FrameKind.ACK, FrameKind.HEARTBEAT, FrameKind.LEASE)
 
 
 class Cluster:
@@ -140,7 +140,7 @@ class Cluster:
             self.outbox.counters["unknown_frames"] += 1
         elif not self._check_peer_epoch(link, frame):
             self.outbox.counters["stale_frames"] += 1
-        elif self.enabled or frame.kind == FrameKind.HEARTBEAT:
+        elif self.enabled or frame.kind in (FrameKind.HEARTBEAT, FrameKind.LEASE):
             link.unanswered_request_count = 0
             if frame.kind not in _FRAME_KINDS_WITHOUT_LINK_CHECK:
                 self._next_link_check_at = -1
@@ -152,6 +152,7 @@ class Cluster:
         """
         can_relay = frame.destination_node_id in self.link_by_peer and frame.kind not in (
             FrameKind.HEARTBEAT,
+            FrameKind.LEASE,
             FrameKind.BYE,
         )
         if not can_relay or frame.relay_hop_count or not self.settings.allows_relay_via_peers:

@@ -45,6 +45,10 @@ class ClusterOutbox:
         for peer in peers:
             self._queue_frame(peer, HEARTBEAT_SOCKET_ID, FrameKind.HEARTBEAT, peer, sequence, body, body_sum)
 
+    def send_lease_frame(self, peer: int, body: bytes) -> None:
+        """Queue a LEASE frame, which takes the same direct path as a heartbeat."""
+        self._queue_frame(peer, HEARTBEAT_SOCKET_ID, FrameKind.LEASE, peer, 0, body, -1)
+
     def send_shutdown_notice(self, peers: tuple[int, ...], body: bytes) -> None:
         """Queue a cluster BYE frame to every peer, announcing this node's shutdown."""
         for peer in peers:

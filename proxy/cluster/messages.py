@@ -118,6 +118,8 @@ ANYCAST_DATAGRAM_COPY (23): a bare datagram. A request means that the sender is 
 response means that the sender does not need it and that the receiver may have forwarded the same
 request.
 
+LEASE (33): claims and votes, sent like a heartbeat; see `proxy/cluster/lease/messages.py`.
+
 DROP_CREDENTIALS (24): drop cached credentials. It is retransmitted until DROP_CREDENTIALS_ACK (25)
 returns the same body; see `workers/clusterer/credential_sync.py`.
 """
@@ -173,6 +175,7 @@ class FrameKind(IntEnum):
     HEALTH = 30
     NODE_REPORT = 31
     ANYCAST_CALL_DUE = 32
+    LEASE = 33
     PEER_COMMAND = 50
     PEER_COMMAND_RESULT = 51
 

@@ -12,6 +12,7 @@ Layout, by byte offset:
   below which tombstones can be dropped, the version below which every node has all
   changes, the expiry grace period in seconds, and the number of tag changes
 - 4136: u64 `PEERS_*` constant: whether a peer's dialog updates may be missing here
+- 4144: u64: the monotonic time in ms until which this node's leases are confirmed; 0 if it holds none
 - 4160: 8 clusters, u64 each: cluster ID, with bit 32 set if synced
 - 4224: 64 tags, u64 each: the tag's epoch, with bit 63 set if this node is active
 
@@ -42,6 +43,7 @@ _EXPIRY_GRACE_SECONDS_OFFSET = layout.HEADER_BYTES + 24
 _SHARING_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
 # not in `FILE_LAYOUT_DESCRIPTION`, because earlier versions share the file
 _PEER_SYNC_STATE_OFFSET = layout.HEADER_BYTES + 40
+_LEASE_DEADLINE_OFFSET = layout.HEADER_BYTES + 48
 _ADOPTED_NODES_OFFSET = 1_024
 _MAX_ADOPTED_NODES = 63
 _CLUSTER_STATES_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
@@ -176,6 +178,15 @@ class SharedClusterState:
     def sharing_tag_change_count(self) -> int:
         """Return a counter that increases whenever a sharing tag changes."""
         return self.arena.u64(_SHARING_TAG_CHANGE_COUNT_OFFSET)
+
+    def lease_deadline_ms(self) -> int:
+        """Return the monotonic time until which no peer can have taken over this node's leases; 0 if it holds none."""
+        deadline_ms: int = self.arena.u64(_LEASE_DEADLINE_OFFSET)
+        return deadline_ms
+
+    def set_lease_deadline_ms(self, deadline_ms: int) -> None:
+        """Store the result of `lease_deadline_ms`. Only the clusterer may call this."""
+        self.arena.put_u64(_LEASE_DEADLINE_OFFSET, deadline_ms)
 
     # -- expiry horizon ----------------------------------------------------------------------------
 

@@ -258,14 +258,15 @@ def keygen(file: Path, node: str) -> None:
     "cluster init",
     declare_argument("addresses", nargs="+", metavar="ADDRESS", help="the permanent IP address of each node"),
     declare_argument("--virtual-ip", required=True, metavar="IP", help="the address for phones and carriers"),
+    declare_argument("--witness", metavar="URL", help="a Redis or Valkey server on a third machine: redis://HOST"),
     _KEEPALIVED_ARGUMENT,
     CONFIG_ARGUMENT,
 )
-def cluster_init(addresses: list[str], virtual_ip: str, keepalived: Path, config: Path) -> None:
+def cluster_init(addresses: list[str], virtual_ip: str, witness: str | None, keepalived: Path, config: Path) -> None:
     """Make this node the first of a cluster. Writes the key, the settings and keepalived's file."""
     from workers.cluster_setup.first_node import init_cluster
 
-    print(*init_cluster(config, addresses, virtual_ip, keepalived), sep="\n")
+    print(*init_cluster(config, addresses, virtual_ip, keepalived, witness), sep="\n")
 
 
 @register_subcommand("cluster export", CONFIG_ARGUMENT)
@@ -349,14 +350,16 @@ def ctl(config: Path, words: list[str]) -> int:
     "health",
     CONFIG_ARGUMENT,
     declare_argument("--watch", action="store_true", help="keep running and print a line for each change"),
+    declare_argument("--tag", help="with --watch: report on the virtual IP of this sharing tag only"),
 )
-def report_server_health(config: Path, watch: bool) -> int:
+def report_server_health(config: Path, watch: bool, tag: str | None) -> int:
     """Check the health of the server.
 
     Exit status 0: serving. 1: not serving. 2: serving, but impaired or not synchronised with the
-    database or the cluster. 3: unknown. 4: impaired, and a healthier node should take over.
+    database or the cluster. 3: unknown. 4: impaired, and a healthier node should take over. With --watch
+    also 5: healthy, but without a lease, so it must not have the virtual IP.
     """
-    return quick_commands.print_health(config, watch)
+    return quick_commands.print_health(config, watch, tag)
 
 
 @register_subcommand("reset-helper", CONFIG_ARGUMENT)

@@ -75,7 +75,7 @@ def reload(config: Path) -> int:
     return 0
 
 
-def print_health(config: Path, watch: bool = False) -> int:
+def print_health(config: Path, watch: bool = False, tag: str | None = None) -> int:
     """Print the server's health as one line, and return its `HealthStatus` as the exit status.
 
     With `watch`, print a line prefixed with the status code whenever the code changes.
@@ -87,7 +87,7 @@ def print_health(config: Path, watch: bool = False) -> int:
     except ConfigError as error:
         print(*error.errors, sep="\n", file=sys.stderr)
         return HealthStatus.UNKNOWN
-    for report in watch_health(directory) if watch else ():
+    for report in watch_health(directory, tag) if watch else ():
         # flush immediately: a script may be waiting
         sys.stdout.write(f"{report.status} {report.reason}\n")
         sys.stdout.flush()

@@ -30,7 +30,9 @@ _SECRET_FILE: Final = "node.secret"
 _LOCAL_DATABASE_HOSTS: Final = (None, "localhost", "127.0.0.1", "::1")
 
 
-def init_cluster(path: Path, addresses: list[str], virtual_ip: str, keepalived_file: Path) -> list[str]:
+def init_cluster(
+    path: Path, addresses: list[str], virtual_ip: str, keepalived_file: Path, witness: str | None = None
+) -> list[str]:
     """Write the cluster settings, the keys and keepalived's file; return the lines to print."""
     config = load_config(path)
     if config.cluster.is_clustering_enabled:
@@ -39,6 +41,7 @@ def init_cluster(path: Path, addresses: list[str], virtual_ip: str, keepalived_f
     nodes = _number_nodes(config.node.id, [*map(_parse_address, addresses)], virtual_ip)
     text, directory, own_ip = read_config_text(path), config.path.parent, nodes[config.node.id].host
     changes = [*_move_listeners(config, virtual_ip), *_list_cluster_settings(config, nodes, virtual_ip)]
+    changes += [("cluster", "witness", json.dumps(witness, ensure_ascii=False))] * bool(witness)
     with changing_files(config.node.runtime_dir) as files:
         if config.node.secret in (None, *PUBLIC_EXAMPLE_SECRETS):
             files.write(directory / _SECRET_FILE, f"{secrets.token_hex(32)}\n".encode())

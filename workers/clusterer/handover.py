@@ -15,6 +15,8 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
+from workers.clusterer.lease.keeper import LeaseKeeper
+from workers.clusterer.lease.status import list_ineligible_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.health_problems import HealthProblemSeverity, list_health_problems, worst_severity
@@ -84,7 +86,8 @@ class NodeHealthGossip:
     clusters span other sites.
     """
 
-    def __init__(self, topology: ClusterTopology) -> None:
+    def __init__(self, topology: ClusterTopology, lease_keeper: LeaseKeeper | None = None) -> None:
+        self._lease_keeper = lease_keeper
         self._process_context, self._clusters_by_id = topology.process_context, topology.clusters
         self._failover_decider = FailoverDecider()
         self._takeover_node_id = 0
@@ -115,6 +118,8 @@ class NodeHealthGossip:
             if link.next_hop_node_id and heartbeat is not None and heartbeat.has_completed_initial_sync:
                 severity, expires_at = self._severity_and_expiry_by_peer.get(node, (0, 0))
                 peers[node] = severity if now < expires_at else HealthProblemSeverity.NONE
+        for node in () if self._lease_keeper is None else list_ineligible_peers(self._lease_keeper):
+            peers.pop(node, None)
         virtual_ip_tags = [name for name, tag in settings.tags.items() if tag.address is not None]
         is_peer_active = all(cluster.sharing_tags.get(name).active_node in peers for name in virtual_ip_tags)
         successor = self._failover_decider.choose_failover_target_node(

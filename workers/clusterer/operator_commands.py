@@ -11,9 +11,11 @@ from typing import Any, Final
 import orjson
 
 from proxy.cluster.cluster import Cluster
+from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE, OPENSIPS_CAPABILITY_BY_TABLE_ID
+from workers.system.clocks import monotonic_ms
 
 MAX_STORED_COMMAND_RESULTS: Final = 32
 _NO_ERROR: Final = ""
@@ -35,9 +37,13 @@ class ClusterCommandExecutor:
     """
 
     def __init__(
-        self, topology: ClusterTopology, activate: Callable[[Cluster, str], None], report_soon: Callable[[], None]
+        self,
+        topology: ClusterTopology,
+        activate: Callable[[Cluster, str], None],
+        report_soon: Callable[[], None],
+        lease_keeper: LeaseKeeper | None = None,
     ) -> None:
-        self._topology = topology
+        self._topology, self._lease_keeper = topology, lease_keeper
         self._tag_activation_callback = activate
         self._status_report_callback = report_soon
         # reloads the nodes; takes the request number
@@ -49,6 +55,8 @@ class ClusterCommandExecutor:
             _REMOVE_NODE_COMMAND: self._remove_node,
             "activate": self._activate_sharing_tag,
             "synchronize": self._resync_table,
+            "hand_over": self._hand_over,
+            "maintenance": self._set_maintenance,
         }
 
     def on_message(self, message: bytes) -> None:
@@ -170,6 +178,20 @@ class ClusterCommandExecutor:
         if not clusters:
             raise ClusterCommandError("Sharing tag not found")
         self._tag_activation_callback(clusters[0], name)
+
+    def _get_lease_keeper(self) -> LeaseKeeper:
+        if self._lease_keeper is None:
+            raise ClusterCommandError("No sharing tag has a virtual IP: see [cluster] tags")
+        return self._lease_keeper
+
+    def _hand_over(self) -> None:
+        if reason := self._get_lease_keeper().hand_over(monotonic_ms()):
+            raise ClusterCommandError(reason)
+
+    def _set_maintenance(self, status: bool) -> None:
+        self._get_lease_keeper().set_maintenance(status)
+        if error := self._topology.saved_state.write_error:
+            raise ClusterCommandError(f"The change would not survive a restart: {error}")
 
     def _resync_table(self, table: int) -> None:
         clusters = [b for b in self._topology.clusters.values() if table in b.settings.all_replicated_table_ids]

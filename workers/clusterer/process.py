@@ -25,7 +25,6 @@ from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.peer_commands import PeerCommandRelay
 from workers.clusterer.poller import ZmqEpollPoller
-from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
@@ -137,12 +136,13 @@ class ClustererProcess:
         self.acked_position = AckedPositionPublisher(self.cluster_topology)
         self.clusters_by_id = self.cluster_topology.clusters
         self.replicated_table_stores = self.cluster_topology.table_stores
+        self.sharing_tag_manager = SharingTagManager(self.cluster_topology)
+        self.lease_keeper = self.sharing_tag_manager.lease_keeper
         self.command_executor = ClusterCommandExecutor(
-            self.cluster_topology, self.activate_sharing_tag, self._schedule_immediate_status_report
+            self.cluster_topology, self.activate_sharing_tag, self._schedule_immediate_status_report, self.lease_keeper
         )
         self.node_list_loader = NodeListLoader(self.cluster_topology, self.command_executor)
         self.command_executor.node_list_reload_callback = self.node_list_loader.reload
-        self.sharing_tag_manager = SharingTagManager(process_context, self.clusters_by_id)
         self.status_reporter = self._create_status_reporter()
         self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(process_context, self.clusters_by_id)
         self.replication_loop_pacer = ReplicationThrottle()
@@ -167,8 +167,8 @@ class ClustererProcess:
         process_context.reload_prepare_callback = self.prepare_reload
 
     def _create_status_reporter(self) -> ClusterStatusReporter:
-        readiness = FailoverReadiness(self.cluster_topology, self.sharing_tag_manager.list_local_virtual_ips)
-        return ClusterStatusReporter(self.cluster_topology, self.command_executor.error_by_command_id, readiness)
+        results = self.command_executor.error_by_command_id
+        return ClusterStatusReporter(self.cluster_topology, results, self.sharing_tag_manager)
 
     def _register_fds_with_pollers(self, process_context: ChildProcessContext) -> None:
         """Register the file descriptors that wake or stop this process."""
@@ -247,6 +247,8 @@ class ClustererProcess:
         other_timers_at = (
             min(self.next_status_report_at, self.next_sharing_tag_check_at) + self.max_delay_of_periodic_work_ms
         )
+        if self.lease_keeper is not None:
+            other_timers_at = min(other_timers_at, self.lease_keeper.next_tick_at)
         wait_ms = max(0, min(self.next_tick_at, other_timers_at, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS) - now)
         if wait_ms > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
             self.next_tick_at = self.replication_loop_pacer.next_tick_at
@@ -289,6 +291,9 @@ class ClustererProcess:
                     self.next_sharing_tag_check_at, now + _SHARING_TAG_CHECK_INTERVAL_MS
                 )
         now = monotonic_ms()
+        is_lease_due = self.lease_keeper is not None and now >= self.lease_keeper.next_tick_at
+        if is_lease_due and self.sharing_tag_manager.update_leases(now, wall_ms()):
+            self.next_tick_at = self.next_status_report_at = 0  # the health check reads the report
         if now >= self.next_tick_at:
             self.tick(now)
         self.peer_commands.tick(now)
@@ -305,15 +310,18 @@ class ClustererProcess:
                 self.next_status_report_at, self.last_status_report_at + STATUS_REPORT_INTERVAL_MS
             )
         if now >= self.next_status_report_at:
-            self.last_status_report_at, self.next_status_report_at = (now, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS)
-            self.replicated_count_at_last_status_report = self.replicated_record_count
-            self.node_list_loader.tick(now)
-            self.publisher_of_dialog_sync_state.tick(now, wall_ms())
-            self.relay_for_history_events.send_queued_events()
-            self.credential_invalidator.retransmit_unacknowledged(now)
-            self.cluster_topology.follow_peer_names()
-            self.bus.reopen_failed_connections(now)
-            self.status_reporter.tick(now, wall_ms())
+            self._run_periodic_work(now)
+
+    def _run_periodic_work(self, now: int) -> None:
+        self.last_status_report_at, self.next_status_report_at = (now, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS)
+        self.replicated_count_at_last_status_report = self.replicated_record_count
+        self.node_list_loader.tick(now)
+        self.publisher_of_dialog_sync_state.tick(now, wall_ms())
+        self.relay_for_history_events.send_queued_events()
+        self.credential_invalidator.retransmit_unacknowledged(now)
+        self.cluster_topology.follow_peer_names()
+        self.bus.reopen_failed_connections(now)
+        self.status_reporter.tick(now, wall_ms())
 
     @property
     def is_idle(self) -> bool:
@@ -389,15 +397,16 @@ class ClustererProcess:
         self.next_tick_at = self.next_profile_and_rate_sync_at = 0
 
     def activate_sharing_tag(self, cluster: Cluster, tag: str) -> None:
-        """Make this node active for a sharing tag."""
+        """Make this node active for a sharing tag. A tag with a virtual IP also needs the address."""
+        if self.lease_keeper is not None and tag in self.lease_keeper.leases:
+            self.lease_keeper.force(tag, monotonic_ms())
+            return
         cluster.activate_sharing_tag(tag, monotonic_ms(), wall_ms())
         self.sharing_tag_manager.publish_tag_states()
         self.next_tick_at = 0
 
     def _check_sharing_tags(self, now: int) -> None:
-        """Activate or release sharing tags according to which virtual IP addresses this node has.
-        This runs before any other work.
-        """
+        """Read the local addresses, and check the sharing tags that have no lease. This runs before any other work."""
         self.publisher_of_dialog_sync_state.tick(now, wall_ms())
         if self.sharing_tag_manager.tick(now, wall_ms()):
             self.next_tick_at = 0

@@ -7,7 +7,7 @@ which of them is right. Only the main cluster takes part, because further cluste
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 import orjson
@@ -20,7 +20,9 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
 from workers.clusterer.fingerprints import compute_fingerprints
+from workers.clusterer.lease.status import describe_leases, find_lease_faults
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
+from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import list_health_problems
 from workers.settings.config_warnings import without_ignored
@@ -39,9 +41,9 @@ _FINGERPRINT_INTERVAL_MS: Final = 30_000  # certificates change without a reload
 class FailoverReadiness:
     """Exchanges node reports with the peers, and evaluates them."""
 
-    def __init__(self, topology: ClusterTopology, list_local_virtual_ips: Callable[[], list[str]]) -> None:
+    def __init__(self, topology: ClusterTopology, tags: SharingTagManager) -> None:
         self._topology, self._context = topology, topology.process_context
-        self._list_local_virtual_ips = list_local_virtual_ips
+        self._list_local_virtual_ips, self._lease_keeper = tags.list_local_virtual_ips, tags.lease_keeper
         self._own_report = NodeReport()
         self._peer_reports: dict[int, tuple[NodeReport, int]] = {}  # with their expiry times
         self._fingerprinted_config: Config | None = None
@@ -86,11 +88,14 @@ class FailoverReadiness:
             "ready": not problems,
             "problems": problems,
             "lasting": [text for text, since in self._problem_since.items() if now - since >= WARNING_DELAY_MS],
+            "maintenance": self._lease_keeper is not None and self._lease_keeper.state.is_in_maintenance,
+            "leases": [] if self._lease_keeper is None else describe_leases(self._lease_keeper, now),
             "members": [
                 {
                     "node_id": node,
                     "role": _describe_role(cluster, node),
                     "version": reports.get(node, NodeReport()).version,
+                    "has_virtual_ip": bool(reports.get(node, NodeReport()).virtual_ips),
                 }
                 for node in sorted([config.node.id, *cluster.link_by_peer])
             ],
@@ -103,6 +108,8 @@ class FailoverReadiness:
             fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
         runs_vrrp = any(tag.address for tag in config.cluster.tags.values()) and keepalived.is_vrrp_running()
         faults = [*self._find_local_faults()]
+        if self._lease_keeper is not None:
+            faults += find_lease_faults(self._lease_keeper, now)
         if runs_vrrp and not faults and keepalived.is_marked_as_failed():
             faults.append("keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service")
         uses_relay = bool(config.media.rtpengine or config.media.table)

@@ -18,8 +18,9 @@ from workers.clusterer.handover import NodeHealthGossip
 from workers.clusterer.link_faults import LinkDiagnosis
 from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
+from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTHIER_NODE_ID
+from workers.runtime.health_problems import STATUS_KEY_FOR_ADDRESS_OBSTACLES, STATUS_KEY_FOR_HEALTHIER_NODE_ID
 from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
@@ -66,9 +67,10 @@ class ClusterStatusReporter:
     """
 
     def __init__(
-        self, topology: ClusterTopology, command_results: dict[str, str], readiness: FailoverReadiness | None = None
+        self, topology: ClusterTopology, command_results: dict[str, str], tags: SharingTagManager | None = None
     ) -> None:
-        self._readiness, self._link_diagnosis = readiness, LinkDiagnosis(topology)
+        self._tags, self._link_diagnosis = tags, LinkDiagnosis(topology)
+        self._readiness = None if tags is None else FailoverReadiness(topology, tags)
         self._link_faults: dict[int, str] = {}
         self._topology = topology
         self._control_command_results = command_results  # results of control commands
@@ -76,7 +78,7 @@ class ClusterStatusReporter:
             topology.process_context.process_table_row
         )
         self._last_reported_counter_values: dict[int, Counter[str]] = {}
-        self._health_exchange_with_peers = NodeHealthGossip(topology)
+        self._health_exchange_with_peers = NodeHealthGossip(topology, None if tags is None else tags.lease_keeper)
         self._next_save_retry_at = 0
         self._startup_grace_ends_at = -1
         self._has_never_seen_any_peer = False  # this node has never seen a peer
@@ -180,7 +182,8 @@ class ClusterStatusReporter:
             STATUS_KEY_FOR_HEALTHIER_NODE_ID: self._health_exchange_with_peers.tick(now),
             "clusters": [self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()],
         }
-        if self._readiness is not None:
+        if self._tags is not None and self._readiness is not None:
+            page_data[STATUS_KEY_FOR_ADDRESS_OBSTACLES] = self._tags.list_address_obstacles()
             page_data["failover"] = self._readiness.tick(now, self._link_faults)
         try:
             page.write(orjson.dumps(page_data))

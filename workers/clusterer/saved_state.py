@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import orjson
 
+from proxy.cluster.lease.fitness import ProbeMethod
 from workers.runtime.child import ChildProcessContext
 from workers.settings.replicated_data import CLUSTER_CONTENTS_SCRIPT_TABLES, REPLICATED_DATA_KINDS
 from workers.tables.shared_files import SHARED_FILE_SPECS
@@ -49,6 +50,9 @@ class ClustererSavedState:
     node_rows: NodeRows | None = None  # the node rows last read from the database
     # commands that persist until the server stops
     operator_commands_in_effect: list[SavedOperatorCommand] = field(default_factory=list)
+    is_in_maintenance: bool = False
+    router: str = ""  # its address
+    router_probe_method: int = 0  # the strictest `ProbeMethod` to which it has responded
     write_error: str = ""  # error message of the last failed write
 
     def write(self) -> None:
@@ -71,6 +75,9 @@ class ClustererSavedState:
             "reached": self.reachable_peers,
             "nodes": self.node_rows,
             "standing": self.operator_commands_in_effect,
+            "maintenance": self.is_in_maintenance,
+            "router": self.router,
+            "router_probe": self.router_probe_method,
         }
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
         with os.fdopen(fd, "wb") as output:
@@ -94,6 +101,9 @@ def load_clusterer_state_file(process_context: ChildProcessContext, wall_time: i
     saved_state = ClustererSavedState(process_context, file, max(saved_epoch + 1, last_epoch + 1, wall_time))
     if last_epoch:  # only the clusterer has restarted, not the server
         saved_state.operator_commands_in_effect = _parse_commands(saved.get("standing"))
+    saved_state.is_in_maintenance = saved.get("maintenance") is True
+    if isinstance(saved.get("router"), str) and saved.get("router_probe") in tuple(ProbeMethod):
+        saved_state.router, saved_state.router_probe_method = saved["router"], saved["router_probe"]
     reached = saved.get("reached")
     if isinstance(reached, list):
         saved_state.reachable_peers = [item for item in reached if isinstance(item, int)]

@@ -1,27 +1,27 @@
 """Activation and release of this node's sharing tags.
 
-A tag can be configured with a virtual IP address. The node that has the address is then active, so
-the tool that moves the IP controls the failover. A tag without an address is activated by the
-command `clusterer_shtag_set_active`.
+A tag with a virtual IP is active on the node that holds its lease (workers/clusterer/lease). A tag without an address
+is activated by the command `clusterer_shtag_set_active`.
 
-Changes are published to the other processes, through shared memory, in the same loop iteration. A
-node that has lost the address releases the tag before doing anything else.
+Changes are published to the other processes, through shared memory, in the same loop iteration.
 """
 
 from __future__ import annotations
 
-import ipaddress
-from collections.abc import Mapping
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
+from proxy.cluster.lease.lease import Obstacle
+from proxy.cluster.lease.timing import STANDBY_WAIT_MS
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
-from proxy.cluster.sharing_tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTagState
+from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH, NODE_ID_MASK_IN_TAG_EPOCH
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.clusterer.failed_peers import find_successor, is_looking_for_peers, list_failed_peers
-from workers.runtime.child import ChildProcessContext
+from workers.clusterer.lease.keeper import LeaseKeeper
+from workers.clusterer.topology import ClusterTopology
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
+from workers.system.kernel_sockets import is_local_address
 from workers.tables.dialogs import opensips_hash_size
 
 _DELETION_CUTOFF_UPDATE_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
@@ -33,34 +33,28 @@ class SharingTagManager:
     A sharing tag determines which node of a cluster is active and which is backup.
     """
 
-    def __init__(self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
+    def __init__(self, topology: ClusterTopology) -> None:
+        process_context = topology.process_context
         cluster_state = process_context.tables.cluster_state
         assert cluster_state is not None
         self._log = process_context.log
         self._cluster_state: SharedClusterState = cluster_state
         self._location_table = process_context.tables.location
         self._dialog_table, self._config = process_context.tables.dialogs, process_context.config
-        self._clusters = clusters
-        self._virtual_ip_by_tag: dict[str, IpAddress] = {
-            name: ipaddress.ip_address(tag.address)
-            for member in process_context.config.cluster.clusters
-            for name, tag in member.tags.items()
-            if tag.address is not None
-        }
-        # whether each tag's address was local at the last check
-        self._had_virtual_ip_by_tag: dict[str, bool] = {}
-        # the peer that is active for a tag whose address is also local
-        self._split_brain_peer_by_tag: dict[str, int] = {}
+        self._clusters = topology.clusters
+        self._virtual_ip_by_tag = process_context.config.cluster.virtual_ips
+        self.lease_keeper = LeaseKeeper(topology) if self._virtual_ip_by_tag else None
+        self._local_virtual_ips: list[IpAddress] = []
         # clusters whose tags have been restored after a restart
         self._clusters_with_restored_tags: set[int] = set()
         self._next_deletion_cutoff_update_ms = self._last_tick_at = 0
+        self._started_at: int | None = None
         self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
     def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
         try:
             return NetlinkAddressWatcher()
         except OSError as error:
-            # Neither activate nor exit: tags without an address can still be set by command.
             self._log.error("cannot monitor local addresses", reason=error)
             return None
 
@@ -73,22 +67,22 @@ class SharingTagManager:
 
     def list_local_virtual_ips(self) -> list[str]:
         """Return the tags' addresses that this machine had at the last check."""
-        return [str(ip) for name, ip in self._virtual_ip_by_tag.items() if self._had_virtual_ip_by_tag.get(name)]
+        return [*map(str, self._local_virtual_ips)]
 
     def tick(self, now: int, wall_time: int) -> bool:
         """Update the sharing tags from the local addresses and the clusters, and publish them.
 
         Return True if a tag has changed, which must be announced to the peers at once.
         """
-        self._last_tick_at = now
+        self._last_tick_at, self._started_at = now, self._started_at or now
         for cluster_id, cluster in self._clusters.items():
             if cluster_id not in self._clusters_with_restored_tags:
                 self._clusters_with_restored_tags.add(cluster_id)
                 self._restore_tag_states(cluster)
-        if self._address_watcher is not None:
-            self._address_watcher.read_pending_messages()
-            if self._address_watcher.table.is_initial_netlink_dump_complete:
-                self._sync_tags_with_virtual_ips(self._address_watcher, now, wall_time)
+                if self.lease_keeper is not None:
+                    self.lease_keeper.add_cluster(cluster, now)
+        self._read_local_addresses()
+        self._follow_addresses_without_cluster(wall_time)
         self._take_over_tags(now, wall_time)
         self.adopt_failed_peers()
         changed = self.publish_tag_states()
@@ -97,13 +91,33 @@ class SharingTagManager:
             self._publish_record_deletion_cutoffs(wall_time)
         return changed
 
+    def update_leases(self, now: int, wall_time: int) -> bool:
+        """Run the leases. Return True if a tag or the right to a virtual IP has changed."""
+        assert self.lease_keeper is not None
+        has_changed = self.lease_keeper.tick(now, wall_time, self._local_virtual_ips)
+        if has_changed:
+            self.publish_tag_states()
+        self.lease_keeper.publish_deadline(now)  # last, because it lets paused processes go on
+        return has_changed
+
+    def list_address_obstacles(self) -> dict[str, str]:
+        """Return, for each tag with a virtual IP, why this node must not have the address; "" if it may."""
+        leases = {} if self.lease_keeper is None else self.lease_keeper.leases
+        obstacles = dict.fromkeys(self._virtual_ip_by_tag, "" if self._has_waited_for_node_list else Obstacle.STARTING)
+        return obstacles | {
+            name: "" if x.lease.may_have_address else str(x.lease.obstacle) for name, x in leases.items()
+        }
+
+    @property
+    def _has_waited_for_node_list(self) -> bool:
+        return self._started_at is not None and self._last_tick_at >= self._started_at + STANDBY_WAIT_MS
+
     @property
     def are_all_tags_stable(self) -> bool:
         """True if no sharing tag is about to need a new active node.
 
-        False if a tag's active node is unreachable or has left the cluster, or if this node has the
-        virtual IP of a tag that no node holds. It is also False until the tag states have been
-        restored after a restart. The tags are checked more often while this is False.
+        False if a tag's active node is unreachable or has left the cluster, and until the tag states
+        have been restored after a restart. The tags are checked more often while this is False.
         """
         if self._clusters.keys() - self._clusters_with_restored_tags:
             return False
@@ -117,8 +131,6 @@ class SharingTagManager:
             for name in cluster.sharing_tags.names:
                 active_node = cluster.sharing_tags.get(name).active_node
                 if active_node not in {0, cluster.settings.node, *reachable}:
-                    return False
-                if active_node == 0 and self._had_virtual_ip_by_tag.get(name):
                     return False
         return True
 
@@ -134,40 +146,28 @@ class SharingTagManager:
                 cluster.sharing_tags.restore_saved_state(name, epoch, _previously_active_node(self._cluster_state, tag))
         self._cluster_state.set_clusterer_instance_id(cluster.outbox.node_start_epoch)
 
-    def _sync_tags_with_virtual_ips(self, address_watcher: NetlinkAddressWatcher, now: int, wall_time: int) -> None:
-        for name, address in self._virtual_ip_by_tag.items():
-            is_ip_local, was_ip_local = (
-                address_watcher.table.has_address(address),
-                self._had_virtual_ip_by_tag.get(name),
-            )
-            cluster = next((b for b in self._clusters.values() if name in b.sharing_tags.names), None)
-            if cluster is None:  # the cluster's nodes have not been loaded from the database yet
-                self._release_tag_if_ip_lost(name, is_ip_local)
-                continue
-            self._had_virtual_ip_by_tag[name] = is_ip_local
-            tag = cluster.sharing_tags.get(name)
-            decision = decide_sharing_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
-            self._warn_on_split_brain(
-                name, address, tag.active_node if is_ip_local and decision is None else 0, cluster
-            )
-            if decision:
-                self._log.notice("virtual IP acquired", address=address, tag=name)
-                cluster.activate_sharing_tag(name, now, wall_time)
-            elif decision is not None:
-                self._log.warning("virtual IP lost", address=address, tag=name)
-                cluster.deactivate_sharing_tag(name, now, wall_time)
+    def _read_local_addresses(self) -> None:
+        addresses, watcher = self._virtual_ip_by_tag.values(), self._address_watcher
+        if watcher is not None:
+            watcher.read_pending_messages()
+            if not watcher.table.is_initial_netlink_dump_complete:
+                return
+        local = [ip for ip in addresses if (watcher.table.has_address(ip) if watcher else is_local_address(str(ip)))]
+        if local != self._local_virtual_ips and self.lease_keeper is not None:
+            self._local_virtual_ips = local
+            self.lease_keeper.request_tick()
 
-    def _warn_on_split_brain(self, name: str, address: IpAddress, active_node: int, cluster: Cluster) -> None:
-        """Log a warning if this node has a sharing tag's virtual IP but a peer holds the tag.
-
-        This indicates a split brain. `active_node` is the node that is active for the sharing tag
-        `name`. Nothing is logged if it is 0 or this node, or if the conflict has already been
-        logged.
-        """
-        rival_node = active_node if active_node != cluster.settings.node else 0
-        if rival_node and self._split_brain_peer_by_tag.get(name, 0) != rival_node:
-            self._log.warning("address is on two nodes", address=address, tag=name, node=rival_node)
-        self._split_brain_peer_by_tag[name] = rival_node
+    def _follow_addresses_without_cluster(self, wall_time: int) -> None:
+        """Let a tag follow its address while the database withholds the node list, so that the node can serve."""
+        known_tags = {name for cluster in self._clusters.values() for name in cluster.sharing_tags.names}
+        for name in self._virtual_ip_by_tag.keys() - known_tags:
+            is_local, tag = self._virtual_ip_by_tag[name] in self._local_virtual_ips, name.encode()
+            if is_local != self._cluster_state.is_sharing_tag_active_here(tag) and (
+                self._has_waited_for_node_list or not is_local
+            ):
+                self._log.warning("virtual IP acquired" if is_local else "virtual IP lost", tag=name)
+                epoch = wall_time << NODE_ID_BITS_IN_TAG_EPOCH | self._config.node.id
+                self._cluster_state.set_sharing_tag_state(tag, epoch, is_local)
 
     def _take_over_tags(self, now: int, wall_time: int) -> None:
         """Become active for the sharing tags of a peer that has shut down cleanly.
@@ -189,12 +189,6 @@ class SharingTagManager:
             nodes = list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
             if self._cluster_state.set_adopted_nodes(nodes):
                 self._log.notice("acting for failed nodes", nodes=" ".join(map(str, nodes)) or "none")
-
-    def _release_tag_if_ip_lost(self, name: str, is_ip_local: bool) -> None:
-        tag = name.encode()
-        if not is_ip_local and self._cluster_state.is_sharing_tag_active_here(tag):
-            self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
-            self._cluster_state.set_sharing_tag_state(tag, self._cluster_state.version_of_sharing_tag(tag), False)
 
     def publish_tag_states(self) -> bool:
         """Write the sharing tag states and sync status to shared memory for other processes.
@@ -245,29 +239,6 @@ class SharingTagManager:
                 min(cluster.replication.fully_replicated_version() for cluster in table_clusters),
                 max(cluster_cutoffs.replica_expiry_grace_s for cluster_cutoffs in all_cutoffs),
             )
-
-
-def decide_sharing_tag_state(
-    tag: SharingTagState, node: int, is_ip_local: bool, was_ip_local: bool | None
-) -> bool | None:
-    """Decide whether this node activates or releases a sharing tag that is tied to a virtual IP.
-
-    Return True to activate the tag, False to release it and None for no change. `node` is this
-    node's ID. `is_ip_local` and `was_ip_local` say whether the address is on this node now and at
-    the previous check (None at startup).
-
-    The tag is activated when the address appears, is present at startup, or is present while no
-    node holds the tag. It is released when the address is gone.
-
-    A peer may take the tag while the address is still here, because the peer also has the address
-    or an operator activated it. This node then does not take the tag back.
-    """
-    is_active = tag.active_node == node
-    if not is_ip_local:
-        return False if is_active else None
-    if not is_active and (not was_ip_local or tag.active_node == 0):
-        return True
-    return None
 
 
 def should_inherit_sharing_tags(cluster: Cluster, departed_node: int, now: int) -> bool:

@@ -21,7 +21,12 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTHIER_NODE_ID, NodeHealthProblem, list_health_problems
+from workers.runtime.health_problems import (
+    STATUS_KEY_FOR_ADDRESS_OBSTACLES,
+    STATUS_KEY_FOR_HEALTHIER_NODE_ID,
+    NodeHealthProblem,
+    list_health_problems,
+)
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
@@ -61,6 +66,7 @@ class HealthStatus(enum.IntEnum):
     NOT_SYNCED = 2
     UNKNOWN = 3  # invalid usage, or this user may not read the server's state
     HANDING_OVER = 4  # impaired, and a healthier peer should take over; a restart would not help
+    NO_LEASE = 5  # only from `watch_health`: healthy, but it must not have the virtual IP
 
 
 class HealthCheckResult(NamedTuple):
@@ -69,6 +75,8 @@ class HealthCheckResult(NamedTuple):
     status: HealthStatus
     reason: str
     impairments: tuple[NodeHealthProblem, ...] = ()
+    # by sharing tag: why the node must not have its virtual IP, or ""; None until the clusterer has reported
+    address_obstacles: dict[str, str] | None = None
 
     @property
     def is_serving(self) -> bool:
@@ -127,11 +135,12 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
             target_node = cluster[STATUS_KEY_FOR_HEALTHIER_NODE_ID]
             reason = f"impaired, handing over to node {target_node}: {reasons}"
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
+    obstacles = None if cluster == {} else (cluster or {}).get(STATUS_KEY_FOR_ADDRESS_OBSTACLES, {})
     if reasons:
-        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments)
+        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments, obstacles)
     if reasons := _not_synced_reason(storage, cluster, wall_ms):
-        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {reasons}")
-    return HealthCheckResult(HealthStatus.SERVING, "serving")
+        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {reasons}", (), obstacles)
+    return HealthCheckResult(HealthStatus.SERVING, "serving", (), obstacles)
 
 
 def evaluate_current_health(health_inputs: HealthCheckInputs) -> HealthCheckResult:
@@ -156,15 +165,28 @@ def check_health(directory: Path) -> HealthCheckResult:
         return HealthCheckResult(HealthStatus.UNKNOWN, reason)
 
 
-def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
-    """Yield the server's current health, and then again each time its status changes."""
+def watch_health(directory: Path, tag: str | None = None) -> Iterator[HealthCheckResult]:
+    """Yield the server's current health, and then again each time its status changes.
+
+    The status is `NO_LEASE` while a serving node may have no virtual IP, or not that of the sharing tag `tag`.
+    """
     last_status = None
     while True:
         health = check_health(directory)
+        if health.is_serving and (obstacle := _find_address_obstacle(health.address_obstacles, tag)):
+            health = health._replace(status=HealthStatus.NO_LEASE, reason=f"{health.reason}; no lease: {obstacle}")
         if health.status is not last_status:
             last_status = health.status
             yield health
         time.sleep(_CHECK_RETRY_DELAY_S if health.status is HealthStatus.NOT_SERVING else _HEALTH_POLL_INTERVAL_S)
+
+
+def _find_address_obstacle(obstacles: dict[str, str] | None, tag: str | None) -> str:
+    if obstacles is None:
+        return "the clusterer is starting"
+    if tag is not None:
+        return obstacles.get(tag, f"there is no sharing tag {tag} with an address")
+    return min(obstacles.values(), default="")
 
 
 def _check_health_once(directory: Path) -> HealthCheckResult:

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 STATUS_KEY_FOR_HEALTH_PROBLEMS: Final = "impairments"
 # in the clusterer's status: a healthier node's ID, or 0
 STATUS_KEY_FOR_HEALTHIER_NODE_ID: Final = "hand_over_to"
+# in the clusterer's status, by sharing tag: why this node must not have the tag's virtual IP, or ""
+STATUS_KEY_FOR_ADDRESS_OBSTACLES: Final = "address_obstacles"
 
 
 class HealthProblemSeverity(enum.IntEnum):

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from workers.runtime.lease_wait import wait_for_lease_after_pauses
 from workers.system.wakeups import EventfdWakeupListener
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ def run_periodic_loop(process_context: ChildProcessContext, tick: Callable[[floa
     next call. It is called earlier if the process's wake-up eventfd or one in `eventfds` is
     signalled.
     """
+    tick = wait_for_lease_after_pauses(process_context.tables.cluster_state, tick)
     poll, wakeup = select.poll(), EventfdWakeupListener(process_context.wakeup_fd, *eventfds)
     for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd, wakeup.fileno()):
         poll.register(fd, select.POLLIN)

@@ -14,8 +14,10 @@ from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.host_values import expand_variables, is_host_name
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
+from workers.settings.secret_values import UNSET_DATABASE_PREFIX
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
+    DatabaseUrl,
     Endpoint,
     FilePath,
     Milliseconds,
@@ -127,6 +129,12 @@ def _expand_provisioned_tables(value: object) -> object:
     if isinstance(value, bool):
         return DEFAULT_REPLICATED_TABLES if value else ()
     return value
+
+
+def _validate_witness(url: str | None) -> str | None:
+    if url is not None and not url.startswith(("redis://", "rediss://", UNSET_DATABASE_PREFIX)):
+        raise ValueError('must be a Redis URL: write "redis://192.0.2.3"')
+    return url
 
 
 def _normalize_home_site_address(value: str) -> str:
@@ -297,6 +305,17 @@ class ClusterSettings(ClusterMembershipSettings):
     contradict; see docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
     """
 
+    witness: Annotated[
+        DatabaseUrl | None,
+        AfterValidator(_validate_witness),
+        Field(repr=False, examples=["redis://10.0.0.3"]),
+        RELOADABLE,
+    ] = None
+    """A Redis or Valkey server on a third machine, which decides who keeps a virtual IP if the nodes cannot reach each
+    other; see docs/ha-virtual-ip.md#add-a-witness. `env:NAME` and `file:NAME` read the URL from an environment variable
+    or a file.
+    """
+
     anycast: StrictBool = False
     """Anycast: all nodes listen on the same address, and any node may receive any datagram. Use the
     same value on all nodes; see docs/ha-anycast.md#high-availability-activeactive-with-anycast.
@@ -355,6 +374,12 @@ class ClusterSettings(ClusterMembershipSettings):
     def cluster_ids(self) -> tuple[int, ...]:
         """The ids of all clusters that this node is a member of."""
         return tuple(cluster.id for cluster in self.clusters)
+
+    @property
+    def virtual_ips(self) -> dict[str, ipaddress.IPv4Address | ipaddress.IPv6Address]:
+        """The addresses of the sharing tags that have one, and therefore a lease."""
+        tags = (each for cluster in self.clusters for each in cluster.tags.items())
+        return {name: ipaddress.ip_address(tag.address) for name, tag in tags if tag.address is not None}
 
     @property
     def sharing_tag_names(self) -> tuple[str, ...]:

@@ -130,9 +130,8 @@ def _format_error(error: ErrorDetails) -> str:
         message = _ERROR_MESSAGES[kind].format(**context)
     else:
         message = error["msg"]
-    if _contains_table(error["input"]) or {"secret", "url", "urls", "password", "api_token", "token", "accounts"} & set(
-        error["loc"]
-    ):
+    secret_settings = {"secret", "url", "urls", "password", "api_token", "token", "accounts", "witness"}
+    if _contains_table(error["input"]) or secret_settings & set(error["loc"]):
         return f"{name} {message}"
     value_text = _format_value(error["input"])
     if kind not in _ERROR_MESSAGES:

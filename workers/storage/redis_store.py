@@ -13,10 +13,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from workers.runtime.logs import Log
+from workers.runtime.redis_client import open_redis_client
 from workers.storage.documents import DOCUMENT_JSON_PREFIX, DOCUMENT_VERSION_HEX_DIGITS
 from workers.storage.record_store import (
     CONNECT_TIMEOUT_S,
@@ -72,7 +71,7 @@ class Store(KeyValueLocationStore):
         """Connect to Redis and return its `run_id`, which changes whenever that server restarts.
         Raise ConnectionError if the server is a replica.
         """
-        self._client = open_redis_client(self.url)
+        self._client = open_store_client(self.url)
         self._compare_and_set_script = self._client.register_script(_COMPARE_AND_SET_SCRIPT)
         return _master_run_id(self._client)
 
@@ -85,7 +84,7 @@ class Store(KeyValueLocationStore):
     def probe(self) -> str:
         """Test that the server is reachable and a master. Return the error, or "" on success."""
         try:
-            with open_redis_client(self.url) as client:
+            with open_store_client(self.url) as client:
                 _master_run_id(client)
         except self.unavailable_exceptions as error:
             return format_store_error(error)
@@ -149,24 +148,14 @@ class Store(KeyValueLocationStore):
     @classmethod
     def find_unsafe_server_settings(cls, url: str) -> list[str]:
         """Return a message for each Redis setting that could lose registrations."""
-        with open_redis_client(url) as client:
+        with open_store_client(url) as client:
             _master_run_id(client)
             return find_unsafe_redis_settings(client.info("everything"))
 
 
-def open_redis_client(url: str) -> Any:
-    """Create a single-connection Redis client that never retries by itself."""
-    # Before version 6, the client accepts a certificate for any host.
-    tls_options: dict[str, Any] = {"ssl_check_hostname": True} if url.startswith("rediss:") else {}
-    return redis.Redis.from_url(
-        url,
-        single_connection_client=True,
-        protocol=2,  # RESP2, which every server and proxy supports
-        retry=Retry(NoBackoff(), 0),
-        socket_connect_timeout=CONNECT_TIMEOUT_S,
-        socket_timeout=STORE_OPERATION_TIMEOUT_S,
-        **tls_options,
-    )
+def open_store_client(url: str) -> Any:
+    """Create a client with the timeouts of a location store."""
+    return open_redis_client(url, CONNECT_TIMEOUT_S, STORE_OPERATION_TIMEOUT_S)
 
 
 def _master_run_id(client: Any) -> str:

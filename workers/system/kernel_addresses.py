@@ -97,6 +97,10 @@ class LocalAddressTable:
         """Return the addresses of the interface with this index, in the kernel's order."""
         return list(self._addresses_by_interface.get(interface, ()))
 
+    def list_all_addresses(self) -> list[IpAddress]:
+        """Return the addresses of all interfaces."""
+        return [address for addresses in self._addresses_by_interface.values() for address in addresses]
+
     def interface_index_of_address(self, address: IpAddress) -> int:
         """Return the index of the interface that has an address, or 0 if none has."""
         for interface, addresses in self._addresses_by_interface.items():

@@ -6,6 +6,7 @@ from proxy.shm.inbox cimport InterProcessQueue
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 from workers.udp.dispatch cimport CallToWorkerDispatcher
+from workers.udp.lease_fence cimport LeaseFence
 from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
@@ -40,6 +41,7 @@ cdef class WorkerEventLoop:
     cdef readonly object resolver
     cdef dict active_dns_lookups, waiting_lookups_by_dns_query
     cdef readonly FloodGuard flood_guard
+    cdef public LeaseFence lease_fence
     cdef readonly list timeout_check_callbacks
     cdef double next_timeout_check_at
     cdef readonly list once_per_second_tasks
@@ -58,7 +60,7 @@ cdef class WorkerEventLoop:
     cdef public StreamSender stream_sender
     cdef public object call_id_publisher_while_draining
     cdef Py_ssize_t pending_keepalive_response_count
-    cdef bint may_wait_for_more_keepalive_responses, has_unread_datagrams
+    cdef bint must_pause_briefly, has_unread_datagrams
     cdef double next_epoll_under_load_at
     cdef readonly Py_ssize_t batch_size
     cdef double cpu_seconds_after_last_full_batch
@@ -70,9 +72,11 @@ cdef class WorkerEventLoop:
     cdef readonly dict background_steps
     @cython.locals(other_events=list, now=double)
     cpdef list run_until_heartbeat_or_control_event(self, double last_heartbeat_at)
-    @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,
+    @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list,
                    received_ns="long long", inbox_received_ns="long long", elapsed_s=double)
     cpdef bint run_iteration(self) except *
+    @cython.locals(stalled_s=double)
+    cdef bint _begin_iteration(self) except -1
     cdef _run_callbacks(self, list callbacks)
     @cython.locals(response_count=Py_ssize_t)
     cdef _decide_wait_for_keepalive_responses(self, Py_ssize_t count, bint has_backlog)

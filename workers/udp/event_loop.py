@@ -34,6 +34,7 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import QueuedOutgoingDatagram
 from proxy.transaction.states import TransactionEvent
 from workers.system.wakeups import ChangeLogNotifier
+from workers.udp.lease_fence import LeaseFence
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import TrafficStats
@@ -110,10 +111,10 @@ class WorkerEventLoop:
         # Long work in slices, by owner. Each iteration calls one, without sleeping in between, until it returns False.
         self.background_steps: dict[object, Callable[[], bool]] = {}
         self.flood_guard: FloodGuard | None = None
+        self.lease_fence: LeaseFence | None = None  # None unless a sharing tag has a virtual IP
         self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
-        self.next_timeout_check_at = 0.0  # iterations may be much more frequent
         self.once_per_second_tasks: list[Callable[[], None]] = []
-        self.next_once_per_second_run_at = 0.0
+        self.next_timeout_check_at = self.next_once_per_second_run_at = 0.0  # iterations may be much more frequent
         self.last_iteration_at = 0.0  # start of the last iteration; 0 if no stale data can be queued
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.backlog_monitor = BacklogMonitor(self.worker.load_shedder, self.read_queue_fill)
@@ -126,7 +127,7 @@ class WorkerEventLoop:
         self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S  # reset after each sleep
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
         self.pending_keepalive_response_count = 0  # NAT keepalive responses not yet processed by the pinger
-        self.may_wait_for_more_keepalive_responses = False  # only such responses arrived, and more will follow
+        self.must_pause_briefly = False  # for more keepalive responses, or for the lease
         self.call_id_publisher_while_draining: DrainingCallRegistry | None = None
         self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0
@@ -159,12 +160,8 @@ class WorkerEventLoop:
         a receive batch was full, so more messages may be waiting.
         """
         received_ns = self._update_clocks()
-        stalled_s = self.worker.now - self.last_iteration_at
-        if stalled_s > _MIN_STALL_S and self.last_iteration_at > 0:
-            self._on_stall(stalled_s)
-        if self.sockets_emptied_at <= 0:
-            self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
-        self.last_iteration_at = self.worker.now
+        if not self._begin_iteration():
+            return False
         batch: list[IncomingDatagram] = []
         count = self.receive_batch(received_ns, batch)
         is_full = self.has_unread_datagrams = self.oldest_backlog_wait_ns > 0
@@ -175,6 +172,8 @@ class WorkerEventLoop:
             if inbox_received_ns:  # otherwise it is not a datagram or has no timestamp
                 self._record_queue_delay(received_ns - inbox_received_ns, len(inbox_batch) == self.batch_size)
         self._report_queue_delay(received_ns)
+        if self.lease_fence is not None and self.lease_fence.is_restricting:
+            inbox_batch, batch = self.lease_fence.filter_received([*(inbox_batch or ()), *batch], self.worker.now), []
         if (
             count
             and not (batch or inbox_batch or self.ready_read_handlers or self.background_steps)
@@ -210,6 +209,20 @@ class WorkerEventLoop:
         self._adapt_batch_size(self.oldest_backlog_wait_ns > 0)
         return is_full
 
+    def _begin_iteration(self) -> bool:
+        """Notice a stall. Return False if the worker must do nothing until its node's lease has been confirmed."""
+        stalled_s = self.worker.now - self.last_iteration_at
+        if stalled_s > _MIN_STALL_S and self.last_iteration_at > 0:
+            self._on_stall(stalled_s)
+        if self.sockets_emptied_at <= 0:
+            self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
+        self.last_iteration_at = self.worker.now
+        if self.lease_fence is None or not self.lease_fence.must_wait(self.worker.now):
+            return True
+        self.timers_resume_at, self.has_unread_datagrams = self.worker.now + _TIMER_DELAY_AFTER_STALL_S, False
+        self.must_pause_briefly = True
+        return False
+
     def _run_callbacks(self, callbacks: list[Callable[[], None]]) -> None:
         """Remove and call each of the callbacks; an exception affects only one."""
         while callbacks:
@@ -223,13 +236,11 @@ class WorkerEventLoop:
 
         Handling these responses in batches saves wake-ups. Sleeping is allowed if there is no
         backlog and all `count` datagrams received in this iteration were keepalive responses. The
-        decision is stored in `may_wait_for_more_keepalive_responses`.
+        decision is stored in `must_pause_briefly`.
         """
         responses = self.call_dispatcher.received_keepalive_responses
         response_count = 0 if responses is None else responses.count
-        self.may_wait_for_more_keepalive_responses = (
-            not has_backlog and response_count == self.pending_keepalive_response_count + count
-        )
+        self.must_pause_briefly = not has_backlog and response_count == self.pending_keepalive_response_count + count
         self.pending_keepalive_response_count = response_count
 
     def process_ipc_messages_at_startup(self) -> list[IncomingDatagram]:
@@ -335,6 +346,8 @@ class WorkerEventLoop:
         """
         if self.timers_resume_at <= self.last_iteration_at:  # a series of stalls must not stop the timers
             self.timers_resume_at = self.worker.now + _TIMER_DELAY_AFTER_STALL_S
+        if self.lease_fence is not None:
+            self.lease_fence.resumed_at = self.worker.now
         self.backlog_monitor.on_pause(stalled_s, self.worker.now)
         if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S:
             self._discard_stale_datagrams(stalled_s)
@@ -411,7 +424,11 @@ class WorkerEventLoop:
         if self.call_id_publisher_while_draining is not None:
             self.call_id_publisher_while_draining.publish_call_ids_of_outgoing_messages(outbox)
         failed: list[QueuedOutgoingDatagram] = []
-        datagrams = outbox if self.stream_sender is None else self.stream_sender.send_requests(outbox, failed)
+        datagrams = outbox
+        if self.lease_fence is not None and self.lease_fence.is_restricting:
+            datagrams = self.lease_fence.filter_outgoing(outbox, failed)
+        if self.stream_sender is not None:
+            datagrams = self.stream_sender.send_requests(datagrams, failed)
         if len(self.socket_by_listener) == 1:
             sender = self.sockets[0]
             sender.send(datagrams, failed)
@@ -446,6 +463,8 @@ class WorkerEventLoop:
 
     def describe_send_failure(self, address: Address, listener: int) -> str:
         """Return a log text that explains why a message could not be sent."""
+        if self.lease_fence is not None and listener in self.lease_fence.closed_listeners:
+            return "this node has no lease for the virtual IP"
         if address.transport:
             return "the connection is closed" if address.flow else "no streams process is available"
         sock = self.socket_by_listener.get(listener, self.sockets[0])
@@ -457,8 +476,8 @@ class WorkerEventLoop:
         Return the events of the descriptors that this loop does not handle itself, or None if there
         are none.
         """
-        if self.may_wait_for_more_keepalive_responses:
-            self.may_wait_for_more_keepalive_responses = False
+        if self.must_pause_briefly:
+            self.must_pause_briefly = False
             time.sleep(_SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S)
         if not self.ipc_inbox.request_wakeup():
             return None

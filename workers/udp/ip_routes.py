@@ -7,44 +7,18 @@ reach its destination, and name that listener in Via, Contact and Record-Route.
 from __future__ import annotations
 
 import ipaddress
-import socket
-import struct
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID
 from proxy.sip.address import Address
-from workers.system.kernel_addresses import (
-    NETLINK_ROUTE,
-    LocalAddressTable,
-    NetlinkAddressWatcher,
-    parse_netlink_attributes,
-)
-
-# linux/rtnetlink.h
-_RTM_NEWROUTE: Final = 24
-_RTM_GETROUTE: Final = 26
-NLM_F_REQUEST: Final = 0x1
-_RTA_DST: Final = 1
-_RTA_OIF: Final = 4
-_RTA_PREFSRC: Final = 7
-_NETLINK_HEADER: Final = struct.Struct("=IHHII")
-_RTMSG: Final = struct.Struct("=BBBBBBBBI")
-_NETLINK_BUFFER_BYTES: Final = 4_096
+from workers.system.kernel_addresses import IpAddress, LocalAddressTable, NetlinkAddressWatcher
+from workers.system.kernel_routes import KernelRoute, query_kernel_route
 
 # cache lifetime; routes rarely change, and changes are not monitored
 _KERNEL_ROUTE_CACHE_TTL_S: Final = 10.0
 MAX_CACHED_KERNEL_ROUTES: Final = 10_000
-
-IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
-
-
-class KernelRoute(NamedTuple):
-    """A kernel route: the outgoing interface index (0 if none) and the source address."""
-
-    interface_index: int = 0
-    source_address: IpAddress | None = None
 
 
 class ListenerSelector:
@@ -114,22 +88,6 @@ def _in_different_networks(local_addresses: LocalAddressTable, first_ip: IpAddre
     return second_ip not in first and first_ip not in second
 
 
-def query_kernel_route(host: bytes) -> KernelRoute:
-    """Query the kernel's route to a host; return an empty `KernelRoute` on failure."""
-    ip = _parse_ip_address(host)
-    family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
-    body = _RTMSG.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
-    body += struct.pack("=HH", 4 + len(ip.packed), _RTA_DST) + ip.packed
-    header = _NETLINK_HEADER.pack(_NETLINK_HEADER.size + len(body), _RTM_GETROUTE, NLM_F_REQUEST, 0, 0)
-    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
-    try:
-        with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as netlink:
-            netlink.send(header + body)  # the response is ready when send() returns
-            return parse_netlink_route(netlink.recv(_NETLINK_BUFFER_BYTES))
-    except OSError:
-        return KernelRoute()
-
-
 def read_local_addresses() -> LocalAddressTable:
     """Return this machine's addresses, or an empty table if netlink is unavailable."""
     try:
@@ -139,21 +97,6 @@ def read_local_addresses() -> LocalAddressTable:
     watcher.read_until_all_addresses_known()
     watcher.close()
     return watcher.table
-
-
-def parse_netlink_route(response: bytes) -> KernelRoute:
-    """Parse a netlink route response; return an empty `KernelRoute` for an error."""
-    if len(response) < _NETLINK_HEADER.size + _RTMSG.size:
-        return KernelRoute()
-    length, kind, _, _, _ = _NETLINK_HEADER.unpack_from(response)
-    if kind != _RTM_NEWROUTE:
-        return KernelRoute()
-    attributes = dict(parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length]))
-    interface, source = attributes.get(_RTA_OIF, b""), attributes.get(_RTA_PREFSRC, b"")
-    return KernelRoute(
-        int(struct.unpack("=I", interface)[0]) if len(interface) == 4 else 0,
-        ipaddress.ip_address(source) if len(source) in (4, 16) else None,
-    )
 
 
 def create_listener_selector(listeners: Sequence[Address], streams: Sequence[Address] = ()) -> ListenerSelector | None:
@@ -166,7 +109,9 @@ def create_listener_selector(listeners: Sequence[Address], streams: Sequence[Add
     v6 = {listener.host for listener in listener_by_id.values() if listener.is_v6}
     if len(v4) < 2 and len(v6) < 2:
         return None
-    return ListenerSelector(listener_by_id, query_kernel_route, read_local_addresses)
+    return ListenerSelector(
+        listener_by_id, lambda host: query_kernel_route(_parse_ip_address(host)), read_local_addresses
+    )
 
 
 def _parse_ip_address(host: bytes) -> IpAddress:

@@ -341,6 +341,7 @@ class UdpWorker:
             return 0
         self._publish_settings()
         recovery = RequestRecoveryAfterCrash(process_context, loop.proxy_core, self.stored_requests)
+        loop.lease_fence = recovery.create_lease_fence()
         recovery.resume_orphaned_requests()
         loop.timeout_check_callbacks.append(recovery.tick)
         scheduling = CpuSchedulerTuner(loop.counters, tune_process_for_throughput)

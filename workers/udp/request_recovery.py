@@ -21,6 +21,7 @@ from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
+from workers.udp.lease_fence import LeaseFence
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
@@ -63,6 +64,16 @@ class RequestRecoveryAfterCrash:
             )
             self.orphaned_call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
             proxy_core.worker.internal_message_handlers[InternalMessage.CALLS_ADOPTED] = lambda _: self._resume_all()
+
+    def create_lease_fence(self) -> LeaseFence | None:
+        """Return the fence for the listeners on virtual IPs, or None if no sharing tag has an address."""
+        watcher, worker = self.virtual_ip_watcher, self.proxy_core.worker
+        if watcher is None or not watcher.virtual_ips_by_sharing_tag:
+            return None
+        tag_by_host = {host: tag for tag, host in watcher.virtual_ips_by_sharing_tag.items()}
+        hosts = {number: address.host for number, address in enumerate(worker.server_identity.listeners)}
+        tag_by_listener = {number: tag_by_host[host] for number, host in hosts.items() if host in tag_by_host}
+        return LeaseFence(watcher.cluster, tag_by_listener, worker.counters, watcher.poll)
 
     def tick(self, now: float = 0.0) -> None:
         """Run the periodic work: react to a failover by taking over or giving up pending requests,
@@ -170,12 +181,8 @@ def _virtual_ips(process_context: ChildProcessContext) -> dict[bytes, bytes]:
     """Return the virtual IP address of each sharing tag that is tied to one, in the same notation
     as a listener's host.
     """
-    return {
-        name.encode(): parse_address(tag.address.encode(), SIP_PORT).host
-        for cluster in process_context.config.cluster.clusters
-        for name, tag in cluster.tags.items()
-        if tag.address is not None
-    }
+    addresses = process_context.config.cluster.virtual_ips
+    return {name.encode(): parse_address(str(ip).encode(), SIP_PORT).host for name, ip in addresses.items()}
 
 
 def _is_process_alive(pid: int) -> bool:

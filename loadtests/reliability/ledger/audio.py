@@ -8,11 +8,12 @@ import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
-from typing import Final
+from typing import Any, Final
 
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 Period = tuple[float, float]
+OpenSocket = Callable[[str], Any]  # returns a non-blocking socket on a host's address
 _RTP_HEADER: Final = struct.Struct("!BBHII")
 _PCMU_FRAME: Final = b"\x55" * 160
 _MAX_DELAY_S: Final = 0.3  # a longer pause is silence, even if no packet is lost
@@ -50,20 +51,30 @@ def subtract(period: Period, parts: Iterable[Period]) -> list[Period]:
     return rest
 
 
-def count_silence_s(receptions: Iterable[Reception], period: Period, excused: Iterable[Period] = ()) -> float:
-    """Return for how long within a period any of the parties received nothing, apart from the `excused` periods."""
+def find_silences(receptions: Iterable[Reception], period: Period, excused: Iterable[Period] = ()) -> list[Period]:
+    """Return the parts of a period in which any of the parties received nothing, apart from the `excused` periods."""
     gaps = [gap for reception in receptions for gap in subtract(period, reception.periods)]
-    return sum(end - start for start, end in subtract(period, [*subtract(period, gaps), *excused]))
+    return subtract(period, [*subtract(period, gaps), *excused])
+
+
+def count_silence_s(receptions: Iterable[Reception], period: Period) -> float:
+    """Return for how long within a period any of the parties received nothing."""
+    return sum(end - start for start, end in find_silences(receptions, period))
+
+
+def _open_udp_socket(host: str) -> socket.socket:
+    rtp_socket = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    rtp_socket.bind((host, 0))
+    return rtp_socket
 
 
 class AudioStream:
     """One leg's RTP socket. Like a NAT, it admits packets only from addresses to which it has sent."""
 
-    def __init__(self, host: str, ssrc: int, interval_s: float) -> None:
+    def __init__(self, host: str, ssrc: int, interval_s: float, open_socket: OpenSocket = _open_udp_socket) -> None:
         self.ssrc, self.reception = ssrc, Reception()
         self.destinations: list[tuple[str, int]] = []  # from the received SDPs; the last is current
-        self.socket = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        self.socket.bind((host, 0))
+        self.socket = open_socket(host)
         self.sdp = _SDP.format(ssrc=ssrc, host=host, port=self.socket.getsockname()[1])
         self._interval_s = interval_s
         self._sent_count = self._empty_polls = 0
@@ -99,14 +110,16 @@ class AudioStream:
 class AudioStreams:
     """Opens the streams and clocks them. A gap is measured up to one packet interval too long."""
 
-    def __init__(self, scheduler: Scheduler, interval_s: float = 0.1) -> None:
-        self._scheduler, self.interval_s = scheduler, interval_s
+    def __init__(
+        self, scheduler: Scheduler, interval_s: float = 0.1, open_socket: OpenSocket = _open_udp_socket
+    ) -> None:
+        self._scheduler, self.interval_s, self._open_socket = scheduler, interval_s, open_socket
         self._ssrcs = count(1)
         self._open: set[AudioStream] = set()
 
     def open(self, host: str, is_up: Callable[[], bool], has_ended: Callable[[], bool]) -> AudioStream:
         """Return the stream of a new leg, which sends while the leg is up."""
-        stream = AudioStream(host, next(self._ssrcs), self.interval_s)
+        stream = AudioStream(host, next(self._ssrcs), self.interval_s, self._open_socket)
         self._open.add(stream)
 
         def tick() -> None:

@@ -3,6 +3,7 @@
 python -m tests.simulation.nodes 0-199
 python -m tests.simulation.nodes 17 --trace
 python -m tests.simulation.nodes 0-49 --faults kill,move --layout vip --kinds outgoing
+python -m tests.simulation.nodes 0-49 --faults links    # all faults of links and voters, with keepalived and RTP
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from tests.simulation.nodes.faults import FAULTS
+from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
 
@@ -28,7 +30,7 @@ TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk
 
 def parse_arguments() -> argparse.Namespace:
     def names(text: str) -> tuple[str, ...]:
-        return tuple(filter(None, text.split(",")))
+        return tuple(LINK_FAULTS) if text == "links" else tuple(filter(None, text.split(",")))
 
     def seeds(text: str) -> range:
         first, _, last = text.partition("-")
@@ -36,7 +38,7 @@ def parse_arguments() -> argparse.Namespace:
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
-    parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join(FAULTS))
+    parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join([*FAULTS, *LINK_FAULTS]))
     parser.add_argument("--kinds", type=names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")

@@ -13,7 +13,8 @@ from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, GATEWAY_IP_BY_ROLE, Call
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
-from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
+from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults, Steps
+from tests.simulation.nodes.link_faults import LINK_FAULTS, run_link_fault
 from tests.simulation.nodes.network import Network
 from tests.support.cluster.simulated_machine import Machine
 from tests.support.cluster.simulated_node import MAX_REPLICATION_DELAY_S, SimulatedNode
@@ -24,6 +25,7 @@ CALL_LEAD_S: Final = 8.0  # calls begin up to this long before a fault, so that 
 SETTLE_S: Final = 8.0  # the nodes must be idle for this long, so that every CDR is written
 LATE_CDR_S: Final = 45.0  # a CDR waits while the server's BYE has no response
 MAX_WAIT_S: Final = 150.0  # after the last fault
+LOST_CANCEL_S: Final = 180.0  # a call whose CANCEL an outage has swallowed rings until Timer C, as on a single node
 UNREPLICATED_S: Final = 2 * MAX_REPLICATION_DELAY_S
 
 
@@ -38,6 +40,9 @@ class Scenario:
     kinds: tuple[str, ...] = tuple(CALL_SCENARIOS)
     hidden_share: float = 0.25
     is_short: bool = False
+    has_witness: bool = False
+    router_probes: tuple[str, ...] = ()  # those to which the router responds
+    has_audio: bool = False
 
     @classmethod
     def from_seed(cls, seed: int, faults: tuple[str, ...] = tuple(FAULTS)) -> Scenario:
@@ -45,7 +50,16 @@ class Scenario:
         rng = random.Random(seed)
         is_anycast, workers = rng.random() < 0.2, rng.choice((1, 1, 2))
         chosen = rng.choices(faults, k=rng.choice((1, 1, 2))) if faults else ()
-        return cls(seed, tuple(chosen), is_anycast, workers)
+        scenario = cls(seed, tuple(chosen), is_anycast, workers, has_witness=rng.random() < 0.3)
+        link_faults = [LINK_FAULTS[name] for name in chosen if name in LINK_FAULTS]
+        routers = [("TCP", "ARP"), ("ARP",)] + [()] * (not link_faults)
+        return replace(
+            scenario,
+            is_anycast=is_anycast and not link_faults,
+            has_witness=scenario.has_witness or any(fault.needs_witness for fault in link_faults),
+            router_probes=rng.choice(routers),
+            has_audio=bool(link_faults),
+        )
 
     def shortened(self) -> Scenario:
         """Return a cheaper scenario: one brief fault, and no calls that wait for a timeout."""
@@ -53,7 +67,9 @@ class Scenario:
         return replace(self, faults=self.faults[:1], kinds=kinds, is_short=True)
 
     def __str__(self) -> str:
-        return f"seed {self.seed} ({'anycast: ' * self.is_anycast}{'+'.join(self.faults)})"
+        layout = "anycast" if self.is_anycast else "witness" if self.has_witness else "pair"
+        router = "/".join(self.router_probes) or "silent"
+        return f"seed {self.seed} ({layout}, router {router}: {'+'.join(self.faults)})"
 
 
 class Simulation:
@@ -62,12 +78,18 @@ class Simulation:
     def __init__(self, scenario: Scenario, machine: Machine, directory: Path, is_tracing: bool = False) -> None:
         machine.reset(scenario.seed)
         self.scenario, self._machine = scenario, machine
-        self.network = network = Network(machine, scenario.seed, is_tracing)
+        self.network = network = Network(machine, scenario.seed, is_tracing, scenario.has_audio)
+        network.router_probes, policy = scenario.router_probes, setup.build_policy()
         for number in setup.NODE_IPS:
             home = directory / str(number)
             settings = tomllib.loads(setup.build_config(number, home, is_anycast=scenario.is_anycast))
             settings["workers"] = {"udp": scenario.workers}
-            network.nodes.append(SimulatedNode(number, home, network, settings, setup.build_policy()))
+            if scenario.has_witness and not scenario.is_anycast:
+                settings["cluster"]["witness"] = "redis://192.0.2.3"
+            if scenario.has_audio:
+                settings["media"] = {"rtpengine": ["127.0.0.1:2223"]}
+            node_policy = setup.add_anchoring(policy) if scenario.has_audio else policy
+            network.add_node(SimulatedNode(number, home, network, settings, node_policy))
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
 
@@ -84,7 +106,7 @@ class Simulation:
                 self._wait(LATE_CDR_S)
             self._trace_cdrs()
             result = self._audit_calls()
-            result.violations.extend(self._audit_nodes())
+            result.violations.extend([*self._audit_nodes(), *self._audit_pair()])
             return result
         finally:
             for node in self.network.nodes:
@@ -108,15 +130,20 @@ class Simulation:
         if name == "restore":
             self.faults.take_snapshots()
         self.network.trace(f"* fault: {name}")
-        for planned_s in FAULTS[name](self.faults) if name else ():
+        for planned_s in self._start_fault(name):
             seconds = min(planned_s, SYNC_S) if self.scenario.is_short else planned_s
             if self.network.random.random() < seconds / 4:
                 self._start_call_within(seconds)
             self._wait(seconds)
 
+    def _start_fault(self, name: str) -> Steps:
+        if name in LINK_FAULTS:
+            return run_link_fault(LINK_FAULTS[name], self.faults)
+        return FAULTS[name](self.faults) if name else iter(())
+
     def _wait_until_idle(self) -> None:
         scheduler = self.network.scheduler
-        busy_at, deadline = scheduler.now, scheduler.now + MAX_WAIT_S
+        busy_at, deadline = scheduler.now, scheduler.now + MAX_WAIT_S + LOST_CANCEL_S * bool(self.faults.outages)
         while scheduler.now < min(busy_at + SETTLE_S, deadline):
             self._wait(1.0)
             has_calls = any(node.count_dialogs() for node in self.network.nodes)
@@ -127,8 +154,9 @@ class Simulation:
 
     def _audit_calls(self) -> audit.AuditResult:
         files = [node.directory / setup.CDR_FILE for node in self.network.nodes]
-        traffic = self.network.traffic
-        return audit.audit_traffic(traffic, files, self._had_unreplicated_changes, self._alternated_in_split_brain)
+        excuses = self._had_unreplicated_changes, self._alternated_in_split_brain
+        recoveries = [*self.faults.media_recoveries, *self.faults.outages]
+        return audit.audit_traffic(self.network.traffic, files, *excuses, recoveries)
 
     def _trace_cdrs(self) -> None:
         for node in self.network.nodes:
@@ -137,7 +165,9 @@ class Simulation:
                 self.network.trace(f"node {node.number} has the CDR {cdr}", call)
 
     def _had_unreplicated_changes(self, call: Call) -> bool:
-        """Return True if a node handled the call in the last moment before it lost its peer."""
+        """Return True if a node handled the call just before it lost its peer, or if the call met an outage."""
+        if any(start <= time <= end for start, end in self.faults.outages for time, _ in self.network.visits[call]):
+            return True
         return any(
             node == cut_node and cut_at - UNREPLICATED_S <= time <= cut_at
             for cut_at, cut_node in self.faults.replication_cuts
@@ -147,9 +177,19 @@ class Simulation:
     def _alternated_in_split_brain(self, call: Call) -> bool:
         """Return True if both nodes handled the call while they could not reach each other."""
         return any(
-            len({node for time, node in self.network.visits[call] if start <= time <= end}) > 1
+            len({node for time, node in self.network.visits[call] if node and start <= time <= end}) > 1
             for start, end in self.faults.split_brains
         )
+
+    def _audit_pair(self) -> Iterator[Violation]:
+        yield from map(Violation, self.faults.problems)
+        splits = [] if self.scenario.has_witness else self.faults.split_brains
+        overlaps = [time for time in self.network.overlaps if not any(start <= time <= end for start, end in splits)]
+        if overlaps and (self.scenario.router_probes or "unplug" not in self.scenario.faults):
+            yield Violation(f"two nodes act: from {overlaps[0]:.3f} to {overlaps[-1]:.3f} s")
+        for agent, checkers in self.network.checkers.items():
+            for text in (text for checker in checkers for text in checker.violations):
+                yield Violation(f"rule broken: for {agent.user}, {' '.join(text.splitlines()[:2])}")
 
     def _audit_nodes(self) -> Iterator[Violation]:
         payers = {f"{call.billed_user}@example.com".encode() for call in self.calls.values()}

@@ -36,6 +36,7 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
         f"0-{sized(9, full=19)}",
         f"20-{sized(49, full=99)} --short",
         f"0-{sized(5, full=49)} --short --faults=pause,restart",
+        f"0-{sized(5, full=99)} --faults=links {sized('--short', full='')}",
     ],
 )
 def test_ledger_agrees_with_the_nodes(simulate, seeds):
@@ -60,6 +61,11 @@ def test_outage_is_not_billed(simulate):
 
 def test_calls_survive_races_with_replication(simulate):
     result = simulate(module="races")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_the_right_node_holds_the_lease(simulate):
+    result = simulate(*sized([], full=["--all"]), module="lease_cases")
     assert result.returncode == 0, result.stdout + result.stderr
 
 

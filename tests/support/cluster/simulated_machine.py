@@ -11,6 +11,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -21,11 +23,22 @@ from proxy.shm import attach
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import InterProcessQueue
+from tests.support.cluster.simulated_voters import (
+    SimulatedProbe,
+    SimulatedUdpSocket,
+    SimulatedWitness,
+    SimulatedWitnessClient,
+)
 from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
+from workers.clusterer.lease import keeper, router_watch, sockets
 from workers.notifier import process as notifier
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.lease_wait import PeriodicTick, wait_for_lease_after_pauses
 from workers.storage import cold_standby
 from workers.storage import process as storage
+from workers.system.kernel_addresses import LocalAddressTable
+from workers.system.kernel_routes import KernelRoute
 from workers.tables import dialogs as dialog_files
 from workers.tables import persistent, shared_files
 from workers.tables.file_specs import make_non_persistent_file_spec
@@ -49,12 +62,13 @@ class Machine:
         self.node: Any = None  # the `SimulatedNode` of that process
         self.pid = 0
         self.random = random.Random(0)
+        self.witness = SimulatedWitness()
         self._open, self._close = os.open, os.close
         self._openers: dict[int, int] = {}  # the PID that opened each descriptor
 
     def reset(self, seed: int) -> None:
         """Begin a new simulation."""
-        self.scheduler = Scheduler()
+        self.scheduler, self.witness = Scheduler(), SimulatedWitness()
         self.random.seed(seed)
         random.seed(seed)
 
@@ -109,6 +123,7 @@ class Machine:
             secrets: {"randbits": self.random.getrandbits, "token_bytes": self.random.randbytes},
             udp: {
                 "DatagramSocket": lambda fd, listener: SimulatedSocket(self.node, fd, listener),
+                "MediaRelaySockets": lambda _watch: self.node.open_relay_sockets(),
                 "MemoryTrimmer": lambda: SimpleNamespace(record_transaction_count=_do_nothing),
                 "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
             },
@@ -117,9 +132,10 @@ class Machine:
                 x: {"NetlinkAddressWatcher": lambda: self.node.address_watcher}
                 for x in (tag_watch, storage, cold_standby)
             },
-            notifier: {"run_periodic_loop": lambda _context, tick, _fd: tick},
+            **self._replace_voters(),
+            notifier: {"run_periodic_loop": _return_tick},
             timekeeper: {
-                "run_periodic_loop": lambda _context, tick: tick,
+                "run_periodic_loop": _return_tick,
                 **dict.fromkeys(("SystemLoadSampler", "ProcessCpuSampler"), lambda _child: idle),
             },
         }
@@ -127,6 +143,32 @@ class Machine:
             for module, values in (replacements | _shrink_shared_files(table_capacity)).items():
                 stack.enter_context(mock.patch.multiple(module, **values))
             yield
+
+    def _replace_voters(self) -> dict[Any, dict[str, Any]]:
+        """Return the replacements for the clusterer's probes and its witness."""
+
+        def open_probe(target: str) -> Callable[..., SimulatedProbe]:
+            return lambda *_: SimulatedProbe(partial(self.node.probe, target))
+
+        def open_witness(_url: str, node: int) -> SimulatedWitnessClient:
+            return SimulatedWitnessClient(self.witness, node, partial(self.node.probe, "witness"))
+
+        return {
+            router_watch: {
+                "find_route_to_phones": lambda _: KernelRoute(1, None, ip_address("192.0.2.1")),
+                "read_local_addresses": LocalAddressTable,
+                "list_neighbours": lambda *_: [],
+                "TcpProbe": open_probe("TCP"),
+                "ArpProbe": open_probe("ARP"),
+                "OptionsProbe": open_probe("SIP"),
+            },
+            sockets: {"_open_socket": lambda *_: SimulatedUdpSocket(self.node)},
+            keeper: {"open_witness": open_witness},
+        }
+
+
+def _return_tick(context: ChildProcessContext, tick: PeriodicTick, *_eventfds: int) -> PeriodicTick:
+    return wait_for_lease_after_pauses(context.tables.cluster_state, tick)
 
 
 def _shrink_shared_files(table_capacity: int) -> dict[Any, dict[str, Any]]:

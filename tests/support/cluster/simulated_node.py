@@ -8,7 +8,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
-from functools import cache
+from functools import cache, partial
 from hashlib import md5
 from itertools import count
 from math import inf
@@ -23,12 +23,14 @@ from loadtests.reliability.layouts.definitions import Settings, format_toml, mer
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from proxy.core.next_hop.locate import NextHopResult
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address, parse_address
 from proxy.storage import queries
 from tests.support.cluster.simulated_machine import Crash, Machine
 from workers.clusterer.process import ClustererProcess
+from workers.control.health import HealthStatus
 from workers.notifier import process as notifier
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
@@ -126,7 +128,12 @@ class SimulatedNode:
         self.http_requests: list[bytes] = []
         self.clock_offset_s = 0.0
         self.has_address = self.config.cluster.anycast
-        self.is_connected = True
+        self.is_relay_running = True
+        # The network may replace these. By default the router and the virtual IP never respond to the clusterer.
+        self.probe: Callable[[str], bool] = lambda _target: False
+        self.send_address_probe: Callable[[bytes], None] = lambda _: None
+        self.execute_relay_command: Callable[[bytes], bytes] | None = None
+        self.probe_responses: deque[tuple[bytes, tuple[str, int]]] = deque(maxlen=100)
         self.tables: SharedTables | None = None  # None while the server is not running
         self.pids: dict[str, int] = {}  # of the running processes, by role
         self.crash_after_sends = -1  # a worker crashes instead of sending a later datagram
@@ -147,6 +154,7 @@ class SimulatedNode:
         self._clusterer_events: set[int] = set()
         self._ring_position = 0
         self._connected_at = 0.0
+        self._health: tuple[bytes, int] = b"", 0  # with the status report from which it was derived
         self.erase_disk()
         (directory / setup.CDR_FILE).unlink(missing_ok=True)
 
@@ -220,6 +228,31 @@ class SimulatedNode:
         assert self.tables is not None
         assert self.tables.dialogs is not None
         return sum(self.tables.dialogs.count_early_and_active())
+
+    @property
+    def is_acting(self) -> bool:
+        """True if a tag with a virtual IP is active here, and the workers are not waiting for its lease."""
+        state = None if self.tables is None else self.tables.cluster_state
+        if state is None or self._machine.scheduler.now < self.paused_until or self.tables.worker_table.is_stopping:
+            return False
+        is_active = any(state.is_sharing_tag_active_here(tag.encode()) for tag in self.config.cluster.virtual_ips)
+        return is_active and not 0 < state.lease_deadline_ms() < self._machine.monotonic() * 1_000
+
+    def read_watched_health(self) -> int:
+        """Return the status that `sipherd health --watch` would report, as far as the cluster decides it."""
+        if self.tables is None or not (page := self.tables.cluster_status.read()):
+            return HealthStatus.NOT_SERVING
+        if page != self._health[0]:
+            status = orjson.loads(page)
+            peers = [peer for each in status["clusters"] for peer in each["status"]["peers"]]
+            health = HealthStatus.SERVING if all(peer["next_hop"] for peer in peers) else HealthStatus.NOT_SYNCED
+            self._health = page, 5 if any(status.get("address_obstacles", {}).values()) else health
+        return self._health[1]
+
+    def send_to_clusterer(self, message: bytes) -> None:
+        """Pass a message to the clusterer, as the control process would."""
+        self._mailbox.put(message)
+        self._wake(CLUSTERER, WAKE_UP_S)
 
     def set_destination_address(self, has_address: bool) -> None:
         """Add or remove the virtual IP."""
@@ -360,9 +393,11 @@ class SimulatedNode:
             process.run_iteration(events)
             sleep_s = process.prepare_poll_timeout_ms() / 1_000
             sleep_s = sleep_s if sleep_s < 0.005 else max(sleep_s, CLUSTERER_TIMER_S)
+            if process.lease_keeper is not None:
+                sleep_s = min(sleep_s, (process.lease_keeper.next_tick_at + 0.1) / 1_000 - self._machine.monotonic())
         elif role == TIMEKEEPER:
-            process[1](self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
-            sleep_s = IDLE_S + WAKE_UP_S
+            wait_ms = process[1](self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
+            sleep_s = (wait_ms / 1_000 if self.config.media.rtpengine else IDLE_S) + WAKE_UP_S
         elif role == NOTIFIER:
             process(self._machine.monotonic(), self._machine.time_ns() // 1_000_000)
             sleep_s = self.idle_s / 2
@@ -385,8 +420,12 @@ class SimulatedNode:
             return inf
         if not worker.process_context.tables.storage_query_inbox.is_empty:
             self._answer_queries(worker.process_context)
-        if has_more or worker.transaction_layer.outbox:
+        if has_more or worker.transaction_layer.outbox or worker.loop.deferred_callbacks:
             return 0.0
+        if worker.loop.lease_fence is not None and (
+            worker.loop.lease_fence.resumed_at or worker.loop.lease_fence.held_datagrams
+        ):
+            return 0.01
         deadline = worker.transaction_layer.timers.next_deadline() or inf
         return min(self.idle_s + WAKE_UP_S, max(deadline - self._machine.monotonic(), 0.01))
 
@@ -428,6 +467,24 @@ class SimulatedNode:
         if CLUSTERER in self.pids and self._machine.scheduler.now >= self._connected_at:
             self.frames.append(frame)
             self._wake(CLUSTERER, WAKE_UP_S)
+
+    def open_relay_sockets(self) -> SimpleNamespace:
+        """Return the replacement for a worker's `MediaRelaySockets`."""
+        role = next(role for role, pid in self.pids.items() if pid == self._machine.pid)
+
+        def send(_relay: str, command: bytes) -> None:
+            assert self.execute_relay_command is not None
+            response = self.execute_relay_command(command)
+            self._machine.scheduler.call_later(CLUSTER_LATENCY_S, deliver, self.pids[role], response)
+
+        def deliver(pid: int, response: bytes) -> None:
+            if self.pids.get(role) == pid:
+                worker = self._processes[role]
+                client = worker.worker_context.features[MediaAnchor].relay_client
+                worker.loop.deferred_callbacks.insert(0, partial(client.on_datagram, response))
+                self._wake(role, WAKE_UP_S)
+
+        return SimpleNamespace(send=send)
 
     def open_bus(self) -> SimpleNamespace:
         """Return the replacement for the clusterer's `ClusterBus`."""

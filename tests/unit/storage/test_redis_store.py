@@ -11,7 +11,7 @@ from tests.support.storage.sharing import LOG
 from workers.storage import setup
 from workers.storage.documents import DOCUMENT_JSON_PREFIX, LocationDocument
 from workers.storage.record_store import ConditionalDocumentWrite
-from workers.storage.redis_store import REDIS_READ_BATCH_SIZE, Store, open_redis_client
+from workers.storage.redis_store import REDIS_READ_BATCH_SIZE, Store, open_store_client
 
 FAR_EXPIRY = 4_000_000_000
 
@@ -23,7 +23,7 @@ def document(number: int, ends_at: int = 0) -> LocationDocument:
 
 def assert_client_fails_fast(url: str) -> None:
     """Check that a Redis client has short timeouts and does not retry."""
-    with open_redis_client(url) as client:
+    with open_store_client(url) as client:
         own = client.connection
         assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), (
             "longer timeouts would look like a hung process"

@@ -98,8 +98,22 @@ class ClusterCommands(CommandGroup):
 
     @command
     def clusterer_shtag_set_active(self, tag: str) -> str:
-        """Activate a sharing tag on this node. `tag` is `name` or `name/cluster_id`."""
+        """Activate a sharing tag on this node. `tag` is `name` or `name/cluster_id`.
+
+        A tag with a virtual IP gets its lease without any vote, if this node has the address or gets it within ten
+        seconds.
+        """
         return self._send_to_clusterer("activate", tag=tag)
+
+    @command
+    def cluster_hand_over(self) -> str:
+        """Give the virtual IP and its lease to a peer. This node takes them back if no peer has after five seconds."""
+        return self._send_to_clusterer("hand_over")
+
+    @command
+    def cluster_maintenance(self, status: int) -> str:
+        """Keep this node from taking a lease, also after a restart (1), or end that (0). A holder first hands over."""
+        return self._send_to_clusterer("maintenance", status=_parse_status_flag(status))
 
     @command
     def ul_cluster_sync(self) -> str:

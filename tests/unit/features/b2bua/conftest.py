@@ -7,10 +7,10 @@ from collections import defaultdict
 import pytest
 
 from tests.support.b2bua.blind_transfer import assert_sessions_continue
+from tests.support.b2bua.dialog_checker import DialogChecker
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.features.blf_harness import Harness
 from tests.support.media.fixtures import checked_sdp, unchecked_sdp, watch_simulated_phones  # noqa: F401
-from tests.unit.features.b2bua.dialog_checker import DialogChecker
 
 
 def assert_transfers_end(world) -> None:

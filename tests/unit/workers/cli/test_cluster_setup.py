@@ -65,3 +65,10 @@ def test_join_rejects_unusable_input(first, tmp_path, files, error):
     data = json.dumps({"config": "", "runtime_dir": "var", "peer_hosts": {}, "files": files})
     with pytest.raises(SipherdError, match=error):
         join_cluster(first, data.encode(), None, tmp_path / "vrrp")
+
+
+def test_witness_is_written_for_both_nodes(first, tmp_path):
+    url = 'redis://:pa"ss@192.0.2.30'
+    init_cluster(first, NODES, "127.0.0.100", tmp_path / "vrrp-a", witness=url)
+    join_cluster(second := tmp_path / "b/sipherd.toml", export_config(first)[0].encode(), 1, tmp_path / "vrrp-b")
+    assert [load_config(path).cluster.witness for path in (first, second)] == [url, url]

@@ -27,6 +27,7 @@ from proxy.registrar.edit import LocationEditor
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_CLUSTER, CHANGE_LOG_READER_ID_FOR_STORAGE, LOCATION_TABLE_ID
 from proxy.storage.queries import (
     QueryKind,
@@ -50,7 +51,7 @@ from workers.clusterer.saved_state import load_clusterer_state_file
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.mailbox import IpcMailbox
-from workers.settings.cluster import ClusterMembershipSettings
+from workers.settings.cluster import ClusterMembershipSettings, SharingTagSettings
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.sections import Config
@@ -76,7 +77,7 @@ def config(config: Config) -> Config:
         "insecure": True,
         "peers": {2: "tcp://127.0.0.2"},
         "seed": True,
-        "tags": {"vip": "backup", "near": {"address": "192.0.2.10"}},
+        "tags": {"vip": "backup", "near": "backup"},
         "contents": ["location", "limits"],
         "provisioned": ["domain"],
     }
@@ -260,25 +261,21 @@ TIMELINE = """
 10050 the tag is given to this node, after 218 iterations
 10050 synced, {'5': ''}, bad frames 0, active for ['vip'], node 2: [7, 0]
 10200 node 7: COUNTS 0
-10500 the virtual IP is added, after 221 iterations
-10500 synced, {'5': ''}, bad frames 0, active for ['vip', 'near'], node 2: [7, 7]
-10600 the virtual IP is removed, after 222 iterations
-10600 synced, {'5': ''}, bad frames 0, active for ['vip'], node 2: [7, 0]
-10700 the tag is given to node 2, after 224 iterations
+10700 the tag is given to node 2, after 221 iterations
 10700 synced, {'5': ''}, bad frames 0, active for [], node 2: [2, 0]
-10800 rows are sent, after 227 iterations
+10800 rows are sent, after 222 iterations
 10800 node 7: PROVISIONED_ROWS
-10900 rows arrive, after 228 iterations
-11000 foreign frames arrive, after 232 iterations
-12000 synced, {'5': ''}, bad frames 2, active for [], node 2: [2, 0]
-12000 nothing happens, after 238 iterations
-21000 node 2 leaves, after 286 iterations
+10900 rows arrive, after 223 iterations
+11000 foreign frames arrive, after 224 iterations
+11825 synced, {'5': ''}, bad frames 2, active for [], node 2: [2, 0]
+12000 nothing happens, after 228 iterations
+21000 node 2 leaves, after 252 iterations
 21000 node 2: BYE
 21200 synced, {'5': ''}, bad frames 2, active for ['vip'], node 2: [2, 0]
-21500 a phone registers without a peer, after 291 iterations
-22000 the server is stopping, after 296 iterations
+21500 a phone registers without a peer, after 257 iterations
+22000 the server is stopping, after 261 iterations
 24000 node 7: BYE
-set_peers 1, heartbeat 496, authenticate_peers 496, reopen_failed_connections 43, close 1
+set_peers 1, heartbeat 461, authenticate_peers 461, reopen_failed_connections 43, close 1
 """
 
 
@@ -317,8 +314,6 @@ def schedule_timeline_steps(world, context) -> None:
             (9_302, "one here", lambda: register_locally(31)),
             (9_400, "a pipe admits a request", lambda: admit(world.now)),
             (10_050, "the tag is given to this node", lambda: context.clusterer_mailbox.put(order)),
-            (10_500, "the virtual IP is added", lambda: world.addresses.change({VIP})),
-            (10_600, "the virtual IP is removed", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: activate("vip", 0, WALL)),
             (10_800, "rows are sent", lambda: context.clusterer_mailbox.put(ROWS)),
             (10_900, "rows arrive", lambda: world.inbox.append(ROWS_RESPONSE)),
@@ -330,6 +325,27 @@ def schedule_timeline_steps(world, context) -> None:
             (99_000, "", int),
         )
     )
+
+
+def test_lease_follows_an_address_change_at_once(world, context):
+    tags = {"near": SharingTagSettings(address=str(VIP))}
+    context.config = context.config.model_copy(
+        update={"cluster": context.config.cluster.model_copy(update={"tags": tags})}
+    )
+    context.tables.cluster_state = SharedClusterState.create(None, 7, ["near"], [CLUSTER])
+    process = ClustererProcess(context)
+    world.join(process.clusters_by_id[CLUSTER])
+    world.steps.extend(
+        (
+            (2_010, "added", lambda: world.addresses.change({VIP})),
+            (2_030, "removed", lambda: world.addresses.change(set())),
+            (2_100, "stopping", lambda: os.eventfd_write(context.stop_fd, 1)),
+            (99_000, "", int),
+        )
+    )
+    assert process.serve() == 0
+    changes = [(line.split()[0], line.partition("active for ")[2]) for line in world.log_lines if "active for" in line]
+    assert changes[1:3] == [("2010", "['near'], node 2: [7]"), ("2030", "[], node 2: [0]")]
 
 
 def test_clusterer_follows_expected_timeline(world, context, lines):

@@ -10,14 +10,13 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.sharing_tags import SharingTagState
 from proxy.shm import layout
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.virtual_ip import VIP, FakeAddressWatcher
 from workers.clusterer import tag_watch as module
-from workers.clusterer.tag_watch import SharingTagManager, decide_sharing_tag_state, should_inherit_sharing_tags
-from workers.runtime.child import ChildProcessContext
+from workers.clusterer.tag_watch import SharingTagManager, should_inherit_sharing_tags
+from workers.clusterer.topology import ClusterTopology
 from workers.runtime.logs import Log
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.sections import Config
@@ -48,12 +47,24 @@ class Node:
         """Start the clusterer's tag watch on the existing cluster page."""
         self.location = SimpleNamespace(total_item_count=0, usable_capacity=1_000, count=0)
         tables = SimpleNamespace(cluster_state=self.page, location=self.location, dialogs=self.dialogs)
+        tables.worker_table = SimpleNamespace(is_stopping=False)
         context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
-        self.watch = SharingTagManager(cast(ChildProcessContext, context), self.clusters)
+        saved_state = SimpleNamespace(is_in_maintenance=False, router_probe_method=0)
+        topology = SimpleNamespace(process_context=context, clusters=self.clusters, saved_state=saved_state)
+        self.watch = SharingTagManager(cast(ClusterTopology, topology))
 
     def tick(self) -> bool:
-        return self.watch.tick(self.trio.now, WALL + self.trio.now)
+        times = self.trio.now, WALL + self.trio.now
+        has_changed = self.watch.tick(*times)
+        return (self.watch.lease_keeper is not None and self.watch.update_leases(*times)) or has_changed
+
+    def run(self, milliseconds: int, *others: Node) -> None:
+        """Let time pass. A peer that is not among `others` behaves like a version without leases."""
+        for _ in range(milliseconds // 50):
+            for node in (self, *others):
+                node.tick()
+            self.trio.run(50)
 
     @property
     def is_active(self) -> bool:
@@ -74,105 +85,79 @@ def trio() -> ManualCluster:
     return manual_cluster
 
 
-BACKUP_HERE = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=OTHER)
-NO_HOLDER = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=0)
-ACTIVE_HERE = SharingTagState(activation_epoch=5 << 16 | LOCAL_NODE, active_node=LOCAL_NODE)
-
-
-@pytest.mark.parametrize(
-    ("tag", "is_local", "was_local", "decision"),
-    [
-        (SharingTagState(), False, None, None),
-        (SharingTagState(), True, None, True),  # a fresh start on the node that has the address
-        (BACKUP_HERE, True, None, True),
-        (BACKUP_HERE, True, False, True),  # the address arrives
-        (BACKUP_HERE, True, True, None),  # another node was given the tag
-        (BACKUP_HERE, False, True, None),
-        (NO_HOLDER, True, True, True),  # this node has restarted and no node is active
-        (NO_HOLDER, False, False, None),
-        (ACTIVE_HERE, True, True, None),
-        (ACTIVE_HERE, True, None, None),
-        (ACTIVE_HERE, False, True, False),  # the address leaves
-        (ACTIVE_HERE, False, None, False),  # the address left while no clusterer was running
-    ],
-)
-def test_a_tag_follows_its_address(tag, is_local, was_local, decision):
-    assert decide_sharing_tag_state(tag, LOCAL_NODE, is_local, was_local) is decision
-
-
 def test_tag_is_activated_and_released_with_its_address(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
     assert node.watch.ip_address_monitor_fd == address_watcher.fd
-    assert not node.tick()
+    assert node.watch.list_address_obstacles() == {"vip": "this node is looking for its peers"}
+    node.run(1_000)
+    assert node.watch.list_address_obstacles() == {"vip": ""}
     address_watcher.local_addresses.add(VIP)
     assert node.tick()
     assert not node.tick()
     assert node.is_active
+    assert node.page.lease_deadline_ms() == trio.now + 600
     address_watcher.local_addresses.clear()
     assert node.tick()
-    assert not node.is_active
+    assert (node.is_active, node.page.lease_deadline_ms()) == (False, 0)
     assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == 0
-    logged = [line.partition("virtual IP ")[2].strip() for line in lines]
-    assert logged == [f"{event} address={VIP} tag=vip" for event in ("acquired", "lost")]
-    assert [line.split()[1] for line in lines] == ["notice", "warning"]
+    events = ["virtual IP acquired", "lease acquired", "virtual IP lost", "lease lost"]
+    assert [event for line in lines for event in events if event in line] == events
+    assert [line.split()[1] for line in lines] == ["notice", "notice", "warning", "warning"]
 
 
-def test_address_on_two_nodes_is_logged_once(trio, log, lines, address_watcher):
+def test_peer_without_leases_is_followed(trio, log, address_watcher):
+    """Such a peer activates the tag whenever it gets the address, and would not give it back."""
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
-    trio.run(500)
-    node.tick()
-    assert lines == [], "the address is only on the other node"
-    assert node.page.version_of_sharing_tag(b"vip") == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
     address_watcher.local_addresses.add(VIP)
-    node.tick()
-    assert "two nodes" not in "".join(lines), "the address has moved"
-    trio.run(200)
-    trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
-    trio.run(500)
-    for _ in range(3):
-        node.tick()
-    trio.clusters[OTHER].deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 2)
-    trio.run(500)
-    node.tick()
-    (logged,) = [line for line in lines if "address is on two nodes" in line]
-    assert f"address={VIP} tag=vip node=2" in logged
+    node.run(1_000)
+    assert node.is_active
+    trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
+    node.run(3_000)
+    assert not node.is_active
+    assert node.watch.list_address_obstacles() == {"vip": "a peer holds the lease"}
+    address_watcher.local_addresses.clear()
+    trio.clusters[OTHER].deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER))
+    node.run(200)
+    address_watcher.local_addresses.add(VIP)
+    node.run(50)
+    assert node.is_active
 
 
 def test_no_decision_during_netlink_dump(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     address_watcher.local_addresses.add(VIP)
-    node.tick()
+    node.run(1_000)
     address_watcher.local_addresses.clear()
     address_watcher.is_initial_netlink_dump_complete = False
     assert not node.tick()
     assert node.is_active
 
 
-def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
+@pytest.mark.parametrize("first", [0, 1])
+def test_holder_keeps_the_tag_until_it_loses_the_address(first, trio, log, monkeypatch):
     kernels = [FakeAddressWatcher(), FakeAddressWatcher()]
     nodes = []
-    for number, each in zip((LOCAL_NODE, OTHER), kernels, strict=True):
+    for number, each in zip((1 + first, 2 - first), kernels, strict=True):
         monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda each=each: each)
         nodes.append(Node(number, trio, log, str(VIP)))
     node, two = nodes
 
     def active_states() -> tuple[bool, bool]:
-        trio.run(400)
-        node.tick(), two.tick()
-        trio.run(400)
-        node.tick(), two.tick()
+        node.run(400, two)
         return node.is_active, two.is_active
 
     kernels[0].local_addresses.add(VIP)
     assert active_states() == (True, False)
     kernels[1].local_addresses.add(VIP)  # for a moment both have it
-    assert active_states() == (False, True)
+    assert active_states() == (True, False)
     kernels[0].local_addresses.clear()
     assert active_states() == (False, True)
     kernels[1].local_addresses.clear()
     assert active_states() == (False, False)
+    for each in kernels:
+        each.local_addresses.add(VIP)
+    assert active_states() == (not first, bool(first)), "the lower node ID wins a tie"
 
 
 @pytest.mark.parametrize(
@@ -215,7 +200,7 @@ def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     settings = node.config.cluster.model_copy(update={"further": (second_cluster,)})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[LOCAL_NODE], 2: second.clusters[LOCAL_NODE]})
-    address_watcher.local_addresses.add(VIP), node.tick()
+    address_watcher.local_addresses.add(VIP), node.run(1_000)
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
     assert not node.watch.are_all_tags_stable
@@ -237,40 +222,37 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
 def test_restarted_clusterer_keeps_tag_epoch(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     address_watcher.local_addresses.add(VIP)
-    node.tick()
+    node.run(1_000)
     epoch = node.page.version_of_sharing_tag(b"vip")
     trio.boot(LOCAL_NODE)
     node.start()
     assert not node.tick()
     assert node.is_active
     assert node.page.version_of_sharing_tag(b"vip") == epoch
-    trio.run(3_000)
-    assert not node.tick()
-    assert node.is_active
+    node.run(3_000)
+    assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (True, epoch)
+    assert node.page.lease_deadline_ms() > trio.now
 
 
-def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, address_watcher):
+def test_tag_follows_its_address_while_node_list_is_unknown(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     address_watcher.local_addresses.add(VIP)
-    node.tick()
+    node.run(1_000)
     trio.boot(LOCAL_NODE)
-    tags = node.config.cluster.tags
-    settings = node.config.cluster.model_copy(update={"tags": {"first": tags["vip"], **tags}})
-    node.config = node.config.model_copy(update={"cluster": settings})
     node.start({})  # the database is unreachable
     node.tick()
     assert node.is_active
     address_watcher.local_addresses.clear()
-    epoch = node.page.version_of_sharing_tag(b"vip")
-    node.tick(), node.tick()
-    assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (False, epoch)
-    assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
-    node.clusters[1] = trio.clusters[LOCAL_NODE]
     node.tick()
     assert not node.is_active
     address_watcher.local_addresses.add(VIP)
-    assert node.tick()
-    assert node.is_active
+    node.run(2_900)
+    assert not node.is_active
+    node.run(200)
+    assert (node.is_active, node.watch.list_address_obstacles()) == (True, {"vip": ""})
+    epoch, node.clusters[1] = node.page.version_of_sharing_tag(b"vip"), trio.clusters[LOCAL_NODE]
+    node.run(2_000)
+    assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (True, epoch)
 
 
 @pytest.mark.parametrize("holder", [LOCAL_NODE, OTHER, 0])
@@ -397,17 +379,7 @@ def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_w
     assert not node.watch.are_all_tags_stable, "the addresses have not been checked yet"
     node.tick()
     assert node.watch.are_all_tags_stable
-    address_watcher.local_addresses.add(VIP)
-    node.tick()
-    trio.run(200)
     other = trio.clusters[OTHER]
-    other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
-    trio.run(500)
-    node.tick()
-    assert node.watch.are_all_tags_stable
-    other.deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
-    trio.run(500)
-    assert not node.watch.are_all_tags_stable, "the address is local, and no node is active"
     other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     assert node.watch.are_all_tags_stable

@@ -366,6 +366,25 @@ def test_client_waits_limited_time_for_starting_server(waiter):
     assert {*os.listdir("/proc/self/fd")} <= descriptors
 
 
+@pytest.mark.parametrize(
+    ("obstacles", "tag", "reason"),
+    [
+        ({}, None, "serving"),
+        ({"a": "", "b": "held"}, None, "serving"),
+        ({"a": "", "b": "held"}, "a", "serving"),
+        ({"a": "", "b": "held"}, "b", "serving; no lease: held"),
+        ({"b": "held"}, None, "serving; no lease: held"),
+        ({"a": ""}, "c", "serving; no lease: there is no sharing tag c with an address"),
+    ],
+)
+def test_only_the_watch_reports_a_missing_lease(waiter, obstacles, tag, reason):
+    status = {"at": 1 << 60, "clusters": [], "address_obstacles": obstacles}
+    SharedByteString.create(str(waiter.directory / "cluster.status")).write(json.dumps(status).encode())
+    watched = next(health.watch_health(waiter.directory, tag))
+    assert (watched.status, watched.reason) == (0 if reason == "serving" else 5, reason)
+    assert health.check_health(waiter.directory).status is HealthStatus.SERVING
+
+
 def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW, at)
@@ -373,7 +392,7 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     assert (health.check_health(waiter.directory).reason, waiter.slept) == ("serving", 0)
     SharedByteString.create(str(waiter.directory / "cluster.status"))
     watch = health.watch_health(waiter.directory)
-    assert (next(watch).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
+    assert (next(watch).status, waiter.slept) == (HealthStatus.NO_LEASE, 0), "until the clusterer has reported"
     (waiter.directory / "cluster.status").unlink()
     assert (next(watch).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0

@@ -11,13 +11,11 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.sip.address import Address, address_with_transport
 from tests.support.workers.netlink import address, attribute, link, message, table_after_dump
 from workers.system.kernel_addresses import LocalAddressTable
+from workers.system.kernel_routes import KernelRoute, parse_netlink_route, query_kernel_route
 from workers.udp.ip_routes import (
     MAX_CACHED_KERNEL_ROUTES,
-    KernelRoute,
     ListenerSelector,
     create_listener_selector,
-    parse_netlink_route,
-    query_kernel_route,
     read_local_addresses,
 )
 
@@ -141,7 +139,7 @@ def test_netlink_route_responses_are_parsed():
 
 def test_the_kernel_knows_its_loopback():
     loopback = read_local_addresses().interface_index_of_address(ipaddress.ip_address("127.0.0.1"))
-    assert query_kernel_route(b"127.0.0.9").interface_index == loopback != 0
+    assert query_kernel_route(ipaddress.ip_address("127.0.0.9")).interface_index == loopback != 0
     interface = read_local_addresses().interface_index_of_address(ipaddress.ip_address("::1"))
-    assert query_kernel_route(b"::1").interface_index == interface
+    assert query_kernel_route(ipaddress.ip_address("::1")).interface_index == interface
     assert read_local_addresses().interface_index_of_address(ipaddress.ip_address("192.0.2.1")) == 0

@@ -1,0 +1,270 @@
+"""Which node serves after a series of events, with and without a witness, and with each kind of router.
+
+PYTHONHASHSEED=0 python -m tests.simulation.nodes.lease_cases [--all] [--trace] [CASE ...]
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import sys
+import tempfile
+from collections.abc import Callable
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+import orjson
+
+from tests.simulation.nodes.__main__ import TMPFS_DIR
+from tests.simulation.nodes.keepalived import start_keepalived
+from tests.simulation.nodes.simulation import Scenario, Simulation
+from tests.support.cluster.simulated_machine import Machine
+from tests.support.cluster.simulated_node import CLUSTERER, SimulatedNode
+from workers.runtime.internal_messages import InternalMessage
+
+_ROUTERS: Final = (("TCP", "ARP"), ("ARP",), ())
+
+
+class Pair:
+    """Two idle nodes under keepalived, of which `first` serves at the beginning."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.network, self.scenario = simulation.network, simulation.scenario
+        self.first, self.second = simulation.faults.active, simulation.faults.standby
+        for node in self.network.nodes:
+            node.start()
+        self.wait(0.5)
+        self.keepalived = start_keepalived(self.network, 0.15)
+        self.wait(0.5)
+
+    def wait(self, seconds: float) -> None:
+        self.network.scheduler.run_until(self.network.scheduler.now + seconds)
+
+    def expect(self, node: SimulatedNode | None, within_s: float = 0.0) -> None:
+        """Require that only `node` serves and has the virtual IP, at the latest after `within_s`."""
+        deadline, expected = self.network.scheduler.now + within_s, [node] * bool(node)
+        while (serving := [x for x in self.network.nodes if x.is_acting and x.has_address]) != expected:
+            assert self.network.scheduler.now < deadline, f"at {deadline:.2f} s, {[x.number for x in serving]} serve"
+            self.wait(0.05)
+
+    def expect_no_change(self, seconds: float) -> None:
+        """Require that no tag and no address changes for so long."""
+
+        def read_state() -> object:
+            states = (node.tables.cluster_state for node in self.network.nodes if node.tables and node.has_address)
+            return [state.version_of_sharing_tag(b"vip") for state in states], len(self.network.address_changes)
+
+        before = read_state()
+        self.wait(seconds)
+        assert read_state() == before, f"something has changed before {self.network.scheduler.now:.2f} s"
+
+    def command(self, node: SimulatedNode, name: str, **arguments: object) -> None:
+        request = orjson.dumps({"number": 1, "name": name, "arguments": arguments})
+        node.send_to_clusterer(bytes((InternalMessage.CLUSTER_COMMAND,)) + request)
+
+    def reboot(self, node: SimulatedNode) -> None:
+        node.kill()
+        self.wait(0.2)
+        node.start()
+
+    def silence_voters(self) -> None:
+        self.network.router_probes, self.network.is_witness_reachable = (), False
+
+
+def power_failure(pair: Pair) -> None:
+    pair.first.kill()
+    pair.expect(pair.second, 1.25)
+    pair.first.start()
+    pair.expect_no_change(4)
+
+
+def slow_clusterer(pair: Pair) -> None:
+    """The workers go on while the clusterer is restarted, and the standby sees that."""
+    for absence_s in (0.05, 4):
+        pair.first.kill_process(CLUSTERER)
+        pair.expect_no_change(absence_s)
+        pair.first.start_process(CLUSTERER)
+        pair.expect_no_change(2)
+    pair.expect(pair.first)
+
+
+def short_pause(pair: Pair) -> None:
+    pair.first.paused_until = pair.network.scheduler.now + 0.4
+    pair.expect_no_change(3)
+
+
+def last_node_goes_on(pair: Pair) -> None:
+    """The peer dies, the other voters fall silent, and then the node pauses and its clusterer is restarted."""
+    pair.second.kill()
+    pair.expect_no_change(3)
+    pair.silence_voters()
+    pair.expect_no_change(6)
+    pair.first.paused_until = pair.network.scheduler.now + 2
+    pair.expect_no_change(2.1)
+    pair.expect(pair.first)
+    pair.first.kill_process(CLUSTERER)
+    pair.first.start_process(CLUSTERER)
+    pair.expect_no_change(4)
+    pair.expect(pair.first)
+
+
+def all_voters_fail_at_once(pair: Pair) -> None:
+    pair.second.kill()
+    pair.silence_voters()
+    pair.expect_no_change(7)
+
+
+def last_node_boots(pair: Pair) -> None:
+    pair.first.kill()
+    pair.network.is_witness_reachable = False
+    pair.reboot(pair.second)
+    pair.expect(pair.second, 4 if pair.scenario.has_witness else 2.2)
+
+
+def last_node_boots_without_its_router(pair: Pair) -> None:
+    pair.first.kill()
+    pair.silence_voters()
+    pair.reboot(pair.second)
+    pair.expect(pair.second, 7)
+
+
+def takeover_after_voters_have_failed(pair: Pair) -> None:
+    pair.silence_voters()
+    pair.expect_no_change(7)
+    pair.first.kill()
+    pair.expect(pair.second, 1.25)
+
+
+def takeover_with_stopped_witness(pair: Pair) -> None:
+    pair.first.kill()
+    pair.network.machine.witness.is_running = False
+    pair.expect(pair.second, 1.25)
+
+
+def witness_lost_with_the_peer(pair: Pair) -> None:
+    """The standby cannot tell this from a partition, so it takes over only when the operator says so."""
+    pair.first.kill()
+    pair.network.is_witness_reachable = False
+    pair.wait(5)
+    pair.expect(None if pair.scenario.has_witness else pair.second)
+    pair.command(pair.second, "activate", tag="vip")
+    pair.expect(pair.second, 1)
+    pair.expect_no_change(11)
+
+
+def witness_restarts_in_a_partition(pair: Pair) -> None:
+    witness = pair.network.machine.witness
+    pair.network.can_nodes_reach_each_other = not pair.scenario.has_witness
+    pair.expect_no_change(2)
+    pair.network.is_witness_reachable, witness.keys = False, {}
+    pair.expect_no_change(2)
+    pair.network.is_witness_reachable = True
+    pair.expect_no_change(2)
+
+
+def deaf_standby_reboots(pair: Pair) -> None:
+    if pair.scenario.router_probes:
+        pair.network.set_links(pair.second, 1, 0)
+        pair.reboot(pair.second)
+        pair.expect_no_change(8)
+
+
+def standby_boots_behind_a_firewall(pair: Pair) -> None:
+    pair.network.is_link_up = pair.network.is_vrrp_allowed = False
+    pair.second.kill()
+    pair.second.erase_disk()
+    pair.second.start()
+    pair.expect_no_change(7)
+    pair.first.kill()
+    pair.expect(pair.second, 1.25)
+
+
+def older_holder_wins(pair: Pair) -> None:
+    pair.network.can_nodes_reach_each_other = False
+    pair.wait(3)
+    pair.network.can_nodes_reach_each_other = True
+    pair.wait(1)
+    pair.expect(pair.first, 1)
+    pair.expect_no_change(6)
+
+
+def handover(pair: Pair) -> None:
+    for holder, successor in ((pair.first, pair.second), (pair.second, pair.first)):
+        pair.command(holder, "hand_over")
+        pair.expect(successor, 0.6)
+        assert pair.network.address_changes[-1] - pair.network.address_changes[-2] < 0.2
+        pair.expect_no_change(1)
+
+
+def handover_to_stopped_keepalived(pair: Pair) -> None:
+    pair.keepalived[pair.second].is_running = False
+    pair.command(pair.first, "hand_over")
+    pair.wait(1)
+    pair.expect(pair.first, 5.5)
+
+
+def maintenance(pair: Pair) -> None:
+    pair.command(pair.first, "maintenance", status=True)
+    pair.expect(pair.second, 0.6)
+    pair.reboot(pair.first)
+    pair.second.kill()
+    pair.wait(4)
+    pair.expect(None)
+    pair.command(pair.first, "maintenance", status=False)
+    pair.expect(pair.first, 1)
+
+
+def maintenance_of_the_last_node(pair: Pair) -> None:
+    pair.second.kill()
+    pair.wait(1)
+    pair.command(pair.first, "maintenance", status=True)
+    pair.expect_no_change(2)
+    pair.second.start()
+    pair.expect(pair.second, 2)
+
+
+CASES: Final[dict[str, Callable[[Pair], None]]] = {
+    case.__name__: case
+    for case in (
+        *(power_failure, slow_clusterer, short_pause, last_node_goes_on, all_voters_fail_at_once, last_node_boots),
+        *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
+        *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
+        *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
+        *(maintenance, maintenance_of_the_last_node),
+    )
+}
+
+
+def _run(name: str, scenario: Scenario, machine: Machine, directory: Path, is_tracing: bool) -> list[str]:
+    simulation = Simulation(scenario, machine, directory, is_tracing)
+    try:
+        CASES[name](Pair(simulation))
+        problems = [error for node in simulation.network.nodes for error in node.errors]
+    except AssertionError as failure:
+        problems = [str(failure)]
+    for node in simulation.network.nodes:
+        node.kill()
+    for _, line, _ in simulation.network.lines or () if problems else ():
+        print(line)
+    return [f"{name}, {scenario}: {problem}" for problem in problems]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", default=CASES)
+    parser.add_argument("--all", action="store_true", help="every router, instead of two in turn")
+    parser.add_argument("--trace", action="store_true", help="print the logs of the failed cases")
+    options, machine, problems = parser.parse_args(), Machine(), []
+    gc.freeze()
+    with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():
+        for seed, (name, has_witness) in enumerate(product(options.cases, (False, True))):
+            for router in _ROUTERS if options.all else [_ROUTERS[seed % len(_ROUTERS)]]:
+                scenario = Scenario(seed, (), False, 1, has_witness=has_witness, router_probes=router)
+                problems += _run(name, scenario, machine, Path(directory), options.trace)
+    print(*problems, sep="\n")
+    return int(bool(problems))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

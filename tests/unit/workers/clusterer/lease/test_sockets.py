@@ -1,0 +1,73 @@
+"""The probes on real sockets, from a node in a network namespace to its router."""
+
+import socket
+import subprocess
+import time
+from contextlib import ExitStack, closing
+from ipaddress import ip_address
+
+import pytest
+
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, NamespacesNotPermitted
+from loadtests.nodes.servers import wait_until
+from workers.clusterer.lease.router_watch import find_route_to_phones
+from workers.clusterer.lease.sockets import ArpProbe, OptionsProbe, TcpProbe
+from workers.system.clocks import monotonic_ms
+
+ROUTER, VIRTUAL_IP = ip_address(PHONES_IP), ip_address("10.77.0.10")
+
+
+@pytest.fixture
+def network():
+    with ExitStack() as stack:
+        try:
+            network = stack.enter_context(NamespaceNetwork(1))
+        except NamespacesNotPermitted as error:
+            pytest.skip(str(error))
+        network.run_ip_command(1, "route", "add", "default", "via", PHONES_IP)
+        with network.enter_namespace(1):
+            yield network
+
+
+def responds(probe, timeout_s):
+    def probe_once():
+        probe.send(monotonic_ms())
+        time.sleep(0.02)
+        return probe.collect()
+
+    return wait_until(probe_once, timeout_s)
+
+
+def test_probes_follow_the_link_and_only_arp_passes_the_routers_firewall(network):
+    route = find_route_to_phones(VIRTUAL_IP)
+    assert (route.router, route.interface_index) == (ROUTER, socket.if_nametoindex("eth0"))
+    with (
+        closing(ArpProbe(route.interface_index, ROUTER)) as arp,
+        closing(TcpProbe(route.interface_index, ROUTER)) as tcp,
+        closing(OptionsProbe(ROUTER, 5060, VIRTUAL_IP)) as options,
+    ):
+        probes = arp, tcp, options
+        assert all(responds(probe, 10) for probe in probes)
+        network.run_ip_command(PHONES_NAMESPACE, "link", "set", "node1", "nomaster")
+        for probe in probes:
+            probe.collect()
+        assert not any(responds(probe, 0.2) for probe in probes)
+        network.run_ip_command(PHONES_NAMESPACE, "link", "set", "node1", "master", "br0")
+        assert all(responds(probe, 10) for probe in probes)
+        rules = "table ip router { chain input { type filter hook input priority 0; policy drop; }; }"
+        subprocess.run(network.command_in_namespace(PHONES_NAMESPACE, ["nft", rules]), check=True)
+        tcp.collect()
+        assert (responds(arp, 10), responds(tcp, 0.2)) == (True, False)
+
+
+def test_router_is_that_of_the_virtual_ips_network(network):
+    """The default route leads to a management network, and a rule routes the packets from the SIP network."""
+    for command in (
+        "addr add 10.88.0.5/24 dev eth0",
+        "route replace default via 10.88.0.1",
+        f"route add default via {PHONES_IP} table 5",
+        "rule add from 10.77.0.0/24 table 5",
+    ):
+        network.run_ip_command(1, *command.split())
+    assert find_route_to_phones(VIRTUAL_IP).router == ROUTER
+    assert find_route_to_phones(ip_address("10.88.0.9")).router == ip_address("10.88.0.1")

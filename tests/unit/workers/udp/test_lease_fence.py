@@ -1,0 +1,64 @@
+"""A worker neither receives nor sends on a virtual IP without its lease."""
+
+from collections import Counter
+
+import pytest
+
+from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE
+from proxy.shm.process_table import ProcessTable
+from proxy.shm.shared_cluster_state import SharedClusterState
+from workers.runtime.lease_wait import wait_for_lease_after_pauses
+from workers.udp.lease_fence import LeaseFence
+
+VIRTUAL, OWN = 0, 1  # listeners
+
+
+@pytest.fixture
+def state():
+    return SharedClusterState.create(None, 1, ["vip"])
+
+
+@pytest.fixture
+def counters():
+    return ProcessTable.create(None, 1, DATAGRAMS_DROPPED_WITHOUT_LEASE + 1).counters(0)
+
+
+@pytest.fixture
+def fence(state, counters):
+    fence = LeaseFence(state, {VIRTUAL: b"vip"}, counters, lambda: None)
+    assert not fence.must_wait(0.0)
+    return fence
+
+
+def test_datagrams_that_precede_the_lease_are_held_for_a_moment(state, fence, counters):
+    early, late, other = (VIRTUAL, b"early", b""), (VIRTUAL, b"late", b""), (OWN, b"other", b"")
+    assert fence.filter_received([early, other], 10.0) == [other]
+    assert fence.filter_received([late] * 1_002, 11.0) == []
+    state.set_sharing_tag_state(b"vip", 1, True)
+    assert not fence.must_wait(12.0)
+    assert Counter(fence.filter_received([other], 12.0)) == {late: 999, other: 1}
+    assert (counters.get(DATAGRAMS_DROPPED_WITHOUT_LEASE), fence.is_restricting) == (4, False)
+
+
+def test_sending_fails_without_the_lease(fence):
+    fenced, free, failed = (b"a", b"", VIRTUAL), (b"b", b"", OWN), []
+    assert (fence.filter_outgoing([fenced, free], failed), failed) == ([free], [fenced])
+
+
+@pytest.mark.parametrize(
+    ("deadline_ms", "times", "expected"),
+    [
+        (100_600, [100, 100.5, 101, 101.5], [100, 100.5, 101, 101.5]),  # only the clusterer has stopped
+        (100_600, [100, 102, 102.02], [100]),  # the machine has paused
+        (102_600, [100, 102], [100, 102]),  # the clusterer has confirmed the lease since
+        (0, [100, 102], [100, 102]),  # a standby
+        (100_600, [100, *(102 + step / 2 for step in range(9))], [100, 106]),  # the clusterer does not return
+    ],
+)
+def test_periodic_loop_waits_for_the_lease_only_after_its_own_pause(state, deadline_ms, times, expected):
+    ticks = []
+    state.set_lease_deadline_ms(deadline_ms)
+    tick = wait_for_lease_after_pauses(state, lambda now, _: ticks.append(now) or 500)
+    for now in times:
+        tick(now, 0)
+    assert ticks == expected

@@ -1,0 +1,16 @@
+cimport cython
+from proxy.shm.process_table cimport Counters
+from proxy.shm.shared_cluster_state cimport SharedClusterState
+
+@cython.final
+cdef class LeaseFence:
+    cdef SharedClusterState cluster_state
+    cdef object tag_by_listener, on_change
+    cdef Counters counters
+    cdef readonly set closed_listeners
+    cdef readonly object held_datagrams
+    cdef long long change_count
+    cdef readonly bint is_restricting
+    cdef public double resumed_at
+    cpdef bint must_wait(self, double now) except -1
+    cdef _update_closed_listeners(self)

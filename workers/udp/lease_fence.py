@@ -1,0 +1,84 @@
+"""Keeps a worker from receiving and sending on a virtual IP without its lease (rule R13 in ARCHITECTURE.md)."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+
+from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE
+from proxy.shm.process_table import Counters
+from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.transaction.layer import QueuedOutgoingDatagram
+from workers.runtime.lease_wait import must_wait_for_lease
+from workers.udp.loop_io import IncomingDatagram
+
+_MAX_HELD_DATAGRAMS = 1_000
+_MAX_HOLD_S = 1.5  # the address can arrive a little before the lease
+
+
+class LeaseFence:
+    """The listeners that are closed because their sharing tag is not active here.
+
+    `on_change` is called after any sharing tag has changed, before the worker handles another message.
+    """
+
+    def __init__(
+        self,
+        cluster_state: SharedClusterState,
+        tag_by_listener: Mapping[int, bytes],
+        counters: Counters,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.cluster_state, self.tag_by_listener, self.counters = cluster_state, tag_by_listener, counters
+        self.on_change = on_change
+        self.closed_listeners: set[int] = set()
+        self.held_datagrams: deque[tuple[float, IncomingDatagram]] = deque()
+        self.change_count = -1
+        self.is_restricting = False  # the loop must call `filter_received` and `filter_outgoing`
+        self.resumed_at = 0.0  # the end of a pause after which the lease is still unconfirmed, or 0
+
+    def must_wait(self, now: float) -> bool:
+        """Follow the sharing tags. Return True while the lease is unconfirmed after a pause of this worker."""
+        if self.resumed_at > 0:
+            if must_wait_for_lease(self.cluster_state, self.resumed_at, now):
+                return True
+            self.resumed_at = 0.0
+        if self.cluster_state.sharing_tag_change_count() != self.change_count:
+            self._update_closed_listeners()
+        return False
+
+    def _update_closed_listeners(self) -> None:
+        self.change_count = self.cluster_state.sharing_tag_change_count()
+        self.closed_listeners = set()
+        for listener, tag in self.tag_by_listener.items():
+            if not self.cluster_state.is_sharing_tag_active_here(tag):
+                self.closed_listeners.add(listener)
+        self.is_restricting = bool(self.closed_listeners or self.held_datagrams)
+        self.on_change()
+
+    def filter_received(self, batch: list[IncomingDatagram], now: float) -> list[IncomingDatagram]:
+        """Return the messages that may be handled now. Those for a closed listener are held for a moment."""
+        held, admitted, dropped_count = self.held_datagrams, [], 0
+        while held and held[0][0] < now - _MAX_HOLD_S:
+            held.popleft()
+            dropped_count += 1
+        while held and held[0][1][0] not in self.closed_listeners:
+            admitted.append(held.popleft()[1])
+        for datagram in batch:
+            if datagram[0] not in self.closed_listeners:
+                admitted.append(datagram)
+            elif len(held) < _MAX_HELD_DATAGRAMS:
+                held.append((now, datagram))
+            else:
+                dropped_count += 1
+        if dropped_count:
+            self.counters.add(DATAGRAMS_DROPPED_WITHOUT_LEASE, dropped_count)
+        self.is_restricting = bool(self.closed_listeners or held)
+        return admitted
+
+    def filter_outgoing(
+        self, outbox: list[QueuedOutgoingDatagram], failed: list[QueuedOutgoingDatagram]
+    ) -> list[QueuedOutgoingDatagram]:
+        """Return the messages that may leave. The others fail, as they would without the address."""
+        failed += [entry for entry in outbox if entry[2] in self.closed_listeners]
+        return [entry for entry in outbox if entry[2] not in self.closed_listeners]
