@@ -30,17 +30,17 @@ import random
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
-from loadtests.reliability.ledger import audit, setup
+from loadtests.reliability.ledger import audit
+from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
-from loadtests.reliability.ledger.traffic import Call
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _DEFAULT_FAULTS: Final = (
@@ -64,47 +64,10 @@ INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], Non
     "relay-crash": ActiveStandbyPair.inject_relay_crash,
     "relay-cut": ActiveStandbyPair.inject_relay_control_cut,
 }
-_MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 _PACKET_INTERVAL_S: Final = 0.1
-_MEDIA_RECOVERY_S: Final = 5.0  # includes one retry of a re-INVITE after glare
-_CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
 _PHONE_NUMBERS_PER_CALL: Final = 3
 # added to a call's planned duration, to estimate the number of users
 _MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
-
-
-def _find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
-    """Yield the dialogs and call counts that the nodes still have."""
-    for node in pair.nodes:
-        for dialog in node.ctl("dlg_list")["Dialogs"]:
-            if dialog["state"] < 5:
-                yield f"stuck dialog: {dialog['callid']} on node {node.node_number}"
-        counts = {gateway["name"]: gateway["calls"] for gateway in node.ctl("gateway_list")["Gateways"]}
-        for gateway in node.ctl("profile_get_values", profile="caller"):
-            counts[gateway["value"]] = gateway["count"]
-        for name, calls in counts.items():
-            if calls:
-                yield f"stuck count: {calls} for {name} on node {node.node_number}"
-
-
-def _audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.AuditResult:
-    """Compare the calls that the user agents observed with the CDR files of both nodes."""
-
-    def was_unreplicated(call: Call) -> bool:
-        times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
-        return any(
-            abs(timestamp - cut) <= _MAX_REPLICATION_LAG_S
-            for cut in pair.replication_outage_start_times
-            for timestamp in times
-        )
-
-    def was_in_split_brain(call: Call) -> bool:
-        last_at = max((timestamp for timestamp, _ in network.message_log_by_call[call]), default=call.began_at)
-        return any(call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods)
-
-    files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    recoveries = [(lost_at, lost_at + _MEDIA_RECOVERY_S) for lost_at in pair.relay_loss_times]
-    return audit.audit_traffic(network.traffic, files, was_unreplicated, was_in_split_brain, recoveries)
 
 
 def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) -> None:
@@ -113,30 +76,6 @@ def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) ->
         print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}", file=sys.stderr, flush=True)
         INJECTOR_BY_FAULT_NAME[name](pair, seconds)
         pair.wait_until_healthy_with_one_active_node()
-
-
-def place_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argparse.Namespace) -> None:
-    """Keep placing calls until the last fault has been injected and is over. Then wait until all
-    calls have ended and their CDRs are written.
-    """
-    rng = random.Random(args.seed)
-
-    def place_call() -> None:
-        if not faults.done():
-            network.traffic.start_call()
-            network.scheduler.call_later(rng.expovariate(args.rate), place_call)
-
-    def is_finished() -> bool:
-        if not all(call.has_ended for call in network.traffic.calls.values()):
-            return False
-        return not _audit_calls(network, pair).is_any_cdr_missing and not any(_find_leftover_call_state(pair))
-
-    with ThreadPoolExecutor(1) as thread:
-        faults = thread.submit(_inject_faults, pair, args.faults.split(","), args.seconds)
-        place_call()
-        network.run_until(faults.done)
-    faults.result()
-    network.run_until(is_finished, _CALL_DRAIN_TIMEOUT_S)
 
 
 def run_load_test(
@@ -153,9 +92,10 @@ def run_load_test(
             node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
         agent_network.run_during(lambda: pair.start(users))  # the carriers must respond to health checks
-        place_calls(agent_network, pair, args)
-        verdict = _audit_calls(agent_network, pair)
-        problems = [*map(str, verdict.violations), *_find_leftover_call_state(pair)]
+        inject = partial(_inject_faults, pair, args.faults.split(","), args.seconds)
+        place_calls(agent_network, pair, args.rate, random.Random(args.seed), inject)
+        verdict = audit_calls(agent_network, pair)
+        problems = [*map(str, verdict.violations), *find_leftover_call_state(pair)]
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
-from loadtests.reliability.ledger.audio import Period, count_silence_s
+from loadtests.reliability.ledger.audio import Period, find_silences
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 
@@ -92,14 +92,19 @@ def audit_traffic(
     return AuditResult(violations, permitted_failures, len(all_cdrs) - len(merged))
 
 
-def measure_silence_s(call: Call, excused: Iterable[Period] = ()) -> float:
-    """Return the seconds without two-way audio from the ACK to the hang-up or transfer; 0 for a call without RTP."""
+def list_silences(call: Call, excused: Iterable[Period] = ()) -> list[Period]:
+    """Return the periods without two-way audio from the ACK to the hang-up or transfer; none for a call without RTP."""
     original = call.call_before_transfer or call
     legs = [*filter(None, [original.caller]), *call.answered_legs[:1]]
     if len(legs) < 2 or not all(leg.first_acked_at for leg in legs):
-        return 0.0
+        return []
     period = max(leg.first_acked_at for leg in legs), call.transferred_at or original.hung_up_at
-    return count_silence_s([leg.audio.reception for leg in legs if leg.audio], period, excused)
+    return find_silences([leg.audio.reception for leg in legs if leg.audio], period, excused)
+
+
+def measure_silence_s(call: Call, excused: Iterable[Period] = ()) -> float:
+    """Return the total length of a call's silences."""
+    return sum(end - start for start, end in list_silences(call, excused))
 
 
 def _find_call_violations(call: Call) -> Iterator[str]:

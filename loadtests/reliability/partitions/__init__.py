@@ -1,0 +1,1 @@
+"""Measures what faults of the network cost a pair under keepalived."""

@@ -1,0 +1,184 @@
+"""Injects faults of the network into the pair of docs/provider.md under keepalived, and counts the harmed calls.
+
+    python -m loadtests.reliability.partitions [--targets standby,active] [--faults send-only] [--witness]
+
+Each fault runs for each duration, with either node active, during the calls of the ledger test. Some calls last longer
+than any fault. It requires root, keepalived, nftables and rtpengine, and for --witness redis-server.
+
+standby, firewall, witness: no call may be harmed, and the virtual IP must not move.
+split: the same, with a witness. Without one, the result is only reported.
+active: no established call may be dropped, or be silent for more than 2.5 s.
+switch: no established call may be dropped. Silence is counted from the end of the outage.
+
+Exit status: 1 if a check fails, 77 if namespaces are not permitted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
+from loadtests.reliability.ledger import audit
+from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
+from loadtests.reliability.ledger.network import UserAgentEventLoop
+from loadtests.reliability.ledger.traffic import Call, SimulatedTraffic
+from loadtests.reliability.partitions import faults
+from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
+
+_FAULTS_BY_TARGET: Final = {
+    "standby": faults.NODE_FAULTS,
+    "firewall": faults.FIREWALL_FAULTS,
+    "witness": faults.WITNESS_FAULTS,
+    "split": faults.SPLIT_FAULTS,
+    "active": faults.NODE_FAULTS,
+    "switch": faults.SWITCH_FAULTS,
+}
+_MAX_SILENCE_S: Final = 2.5
+_MIN_SUMMED_GAP_S: Final = 1.0  # shorter gaps are lost packets
+_PACKET_INTERVAL_S: Final = 0.1
+_SETTLE_S: Final = 5.0  # before and after each fault
+_LONG_CALL_S: Final = 70.0
+_LONG_CALL_INTERVAL: Final = 10  # one call in so many is long
+_USERS: Final = 20_000
+
+
+class TrafficWithLongCalls(SimulatedTraffic):
+    """The ledger test's calls, some of which outlast any fault."""
+
+    def plan_call(self, kind: str, hides_topology: bool) -> Call:
+        """Return a new call."""
+        call = super().plan_call(kind, hides_topology)
+        if len(self.calls) % _LONG_CALL_INTERVAL == 0:
+            call.talk_s = _LONG_CALL_S
+        return call
+
+
+@dataclass
+class Trial:
+    """One injection of a fault. The times are monotonic."""
+
+    target: str
+    fault: str
+    seconds: int
+    active_node: int
+    started_at: float = 0.0
+    healed_at: float = 0.0
+    ended_at: float = 0.0
+    address_moves: int = 0
+
+
+def _list_trials(target: str, args: argparse.Namespace) -> list[Trial]:
+    """Return a target's trials, in an order that needs few switchovers."""
+    names = [name for name in _FAULTS_BY_TARGET[target] if not args.faults or name in args.faults.split(",")]
+    choices = product(names, map(int, args.seconds.split(",")), map(int, args.active.split(",")))
+    trials = [Trial(target, *choice) for choice in choices]
+    return trials if target == "active" else sorted(trials, key=lambda trial: trial.active_node)
+
+
+def _run_trials(pair: faults.PartitionedPair, trials: list[Trial]) -> None:
+    for trial in trials:
+        pair.make_active(trial.active_node)
+        time.sleep(_SETTLE_S)
+        print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {trial}", file=sys.stderr, flush=True)
+        moves, trial.started_at = pair.count_address_moves(), time.monotonic()
+        node = pair.active_node if trial.target == "active" else pair.standby_node
+        _FAULTS_BY_TARGET[trial.target][trial.fault](pair, node, trial.seconds)
+        trial.healed_at = time.monotonic()
+        time.sleep(_SETTLE_S)
+        pair.wait_until_healthy_with_one_active_node()
+        trial.address_moves, trial.ended_at = pair.count_address_moves() - moves, time.monotonic()
+
+
+def _measure_silence_s(call: Call, start: float, end: float) -> float:
+    """Return the longest gap in a call's audio within a period, or the sum of its long gaps if that is more."""
+    gaps = [min(gap_end, end) - max(gap_start, start) for gap_start, gap_end in audit.list_silences(call)]
+    return max([0.0, *gaps, sum(gap for gap in gaps if gap >= _MIN_SUMMED_GAP_S)])
+
+
+def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[audit.Violation]) -> LoadTestJsonReport:
+    """Count the calls that overlapped a trial, and what they suffered."""
+
+    def overlaps(call: Call) -> bool:
+        log = network.message_log_by_call[call.call_before_transfer or call]
+        return bool(log) and log[0][0] <= trial.ended_at and trial.started_at <= log[-1][0]
+
+    calls = [*filter(overlaps, network.traffic.calls.values())]
+    harms = [(each.call, each.text) for each in violations if each.call and overlaps(each.call)]
+    silent_from = trial.healed_at if trial.target == "switch" else trial.started_at
+    return {
+        "trial": f"{trial.target} {trial.fault} {trial.seconds} s, node {trial.active_node} active",
+        "calls": len(calls),
+        "failed": len({call for call, text in harms if not text.startswith("silent")}),
+        "dropped": len({call for call, text in harms if text.endswith("cut off")}),
+        "silence_s": round(max(_measure_silence_s(call, silent_from, trial.ended_at) for call in calls), 1),
+        "address_moves": trial.address_moves,
+    }
+
+
+def _find_problems(target: str, rows: list[LoadTestJsonReport], violations: list[audit.Violation]) -> Iterator[str]:
+    if target not in ("active", "switch"):
+        yield from map(str, violations)
+        yield from (f"{row['trial']}: the virtual IP has moved" for row in rows if row["address_moves"])
+    yield from (f"{row['trial']}: a call was dropped" for row in rows if row["dropped"])
+    if target == "active":
+        yield from (f"{row['trial']}: too much silence" for row in rows if row["silence_s"] > _MAX_SILENCE_S)
+
+
+def _test_target(
+    network: UserAgentEventLoop, pair: faults.PartitionedPair, trials: list[Trial], args: argparse.Namespace
+) -> tuple[list[LoadTestJsonReport], list[str]]:
+    """Run the trials of one target. Return a row for each, and the problems."""
+    started_at, target = time.monotonic(), trials[0].target
+    place_calls(network, pair, args.rate, random.Random(args.seed), lambda: _run_trials(pair, trials))
+    violations = [x for x in audit_calls(network, pair).violations if not x.call or x.call.began_at >= started_at]
+    network.print_traces([each for each in violations if target != "active" or not each.text.startswith("silent")])
+    rows = [_summarize(trial, network, violations) for trial in trials]
+    print(*rows, sep="\n", file=sys.stderr, flush=True)
+    is_promised = target != "split" or args.witness
+    return rows, [*_find_problems(target, rows, violations), *find_leftover_call_state(pair)] if is_promised else []
+
+
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+    rows, problems = [], []
+    with (
+        NamespaceNetwork() as network,
+        closing(faults.PartitionedPair(network, directory, args.witness)) as pair,
+        network.enter_namespace(PHONES_NAMESPACE),
+        closing(UserAgentEventLoop(args.seed, _PACKET_INTERVAL_S, traffic_class=TrafficWithLongCalls)) as agents,
+    ):
+        agents.run_during(lambda: pair.start(_USERS))
+        for target in args.targets.split(","):
+            if (trials := _list_trials(target, args)) and (args.witness or target != "witness"):
+                new_rows, new_problems = _test_target(agents, pair, trials, args)
+                rows, problems = rows + new_rows, problems + new_problems
+        problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
+    for node in pair.nodes if problems else ():
+        print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
+    return {"calls": len(agents.traffic.calls), "trials": rows, "problems": problems[:20]}, not problems
+
+
+def main() -> int:
+    parser = build_option_parser(
+        __doc__,
+        targets=(",".join(_FAULTS_BY_TARGET), "what fails"),
+        faults=("", "only these faults"),
+        seconds=("3,45", "the durations of each fault"),
+        active=("1,2", "the nodes that are active before each fault"),
+        rate=(2.0, "calls per second"),
+        seed=1,
+    )
+    parser.add_argument("--witness", action="store_true", help="add a Redis server as the witness")
+    return run_load_test_and_print_report(run_load_test, parser.parse_args())
+
+
+if __name__ == "__main__":
+    sys.exit(main())
