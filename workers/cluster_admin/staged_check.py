@@ -109,7 +109,7 @@ def _check(path: Path, real_directory: str, running_text: str) -> Response:
     # A path in the running server's settings may be relative to the configuration's directory, or not.
     as_given, as_staged = (
         list_restart_settings(json.loads(text), config)
-        for text in (running_text, running_text.replace(f'"{real_directory}/', f'"{path.parent}/'))
+        for text in (running_text, running_text.replace(f"{real_directory}/", f"{path.parent}/"))
     )
     return Response(restart_settings=[name for name in as_given if name in as_staged])
 

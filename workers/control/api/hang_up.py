@@ -10,8 +10,10 @@ from proxy.core.emergency import EmergencyMatcher
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage, CorruptRecord
+from proxy.registrar.domains import Domains
 from proxy.sip.uri import parse_uri
 from workers.control.commands.dialog_base import DialogCommandBase
+from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.routing_rules import build_emergency_matcher
 
 
@@ -22,18 +24,20 @@ class UserCallTerminator(DialogCommandBase):
         """End the calls that these AoRs have made, forwarded, transferred or received, except emergency calls."""
         users = {unquote_to_bytes(aor.removeprefix("sip:")) for aor in aors}
         matcher = build_emergency_matcher(self._process_context.config)
+        domains = build_registrar_rules(self._process_context).domains
         for dialog in self._iter_dialogs():
             with suppress(CorruptRecord, BadMessage):
                 record = dialog.record()
-                if not users.isdisjoint(_users_of(record)) and not _is_emergency_call(record, matcher):
+                if not users.isdisjoint(_users_of(record, domains)) and not _is_emergency_call(record, matcher):
                     self._terminate_dialog(dialog, b"")
 
 
-def _users_of(record: DialogRecord) -> tuple[bytes, ...]:
+def _users_of(record: DialogRecord, domains: Domains) -> tuple[bytes, ...]:
     callee = record.answered_by_aor
     with suppress(BadMessage):
         called = parse_uri(record.to_uri)
-        callee = callee or called.user + b"@" + called.host
+        # A carrier dials our IP address, which stands for the first domain.
+        callee = callee or called.user + b"@" + (domains.local_domain_for_host(called.host) or called.host)
     account = str(build_cdr(record).get("account") or "").encode()
     return account, record.forwarded_by, record.transferred_by, unquote_to_bytes(callee)
 
