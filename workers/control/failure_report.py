@@ -62,10 +62,11 @@ class FailureReport:
     def find_service_problems(self) -> Iterator[str]:
         """Yield a text for each cause of the service's own that has hit at least half of the latest calls.
 
-        The calls that count as good are those which a gateway took, because the history lists no others by time.
+        The calls that count as good are those which a gateway answered, because the history lists no others by time.
         """
         failed = [each for each in self._failures if each.kind == EventKind.CALL and each.cause in _SERVICE_CAUSES]
-        latest = self._newest_first([*failed, *self._gateway_calls], _RECENT_MS)[:_RECENT_CALLS]
+        answered = [each for each in self._gateway_calls if each.code == 200]
+        latest = self._newest_first([*failed, *answered], _RECENT_MS)[:_RECENT_CALLS]
         counts = Counter[bytes]()
         for event in latest:
             counts[event.cause if event.cause in _SERVICE_CAUSES else b""] += event.occurrences
@@ -110,7 +111,11 @@ class FailureReport:
 
     def _render_group(self, group: _Group, events: list[HistoryEvent]) -> str:
         count, users = sum(event.occurrences for event in events), len({event.user for event in events})
-        spread = f" <span class=dim>from {users:,} sources</span>" if users > 1 else ""
+        spread = (
+            f" <span class=dim>{users:,} different users</span>"
+            if users > 1 and events[0].kind not in _TITLE_BY_KIND
+            else ""
+        )
         examples = "".join(
             f"<small>{render_event_time(event)} {describe_history_event(self._history, event, b'', HTML_FORMATTER)}"
             "</small>"

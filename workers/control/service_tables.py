@@ -70,7 +70,7 @@ class ServiceTables:
             for position, entry in enumerate(group.members, 1):
                 text = f"{entry.weight} ({entry.weight / (total or 1):.0%})"
                 if entry.priority != best:
-                    text = f"spare, priority {entry.priority}"
+                    text = "spare"
                 elif group.selection_order != "weight":
                     text = f"position {position}" if group.selection_order == "listed" else "by free capacity"
                 suffix = f" <small class=dim>in {escape_html(set_name)}</small>" * (len(sets) > 1)
@@ -147,7 +147,7 @@ class ServiceTables:
 def _describe_lease(lease: dict[str, Any]) -> str:
     holder = f"Node {lease['holder']}" if lease["holder"] else "No node"
     reason = f" This node has none: {lease['reason']}." if lease["reason"] else ""
-    return f"{holder} holds the lease of {lease['tag']}.{reason} Guarantee: {lease['guarantee_text']}."
+    return f"{holder} holds the lease of {lease['tag']}.{reason} {lease['guarantee_text']}"
 
 
 def _render_nodes(status: dict[str, Any]) -> str:

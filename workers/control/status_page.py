@@ -209,7 +209,7 @@ class StatusPage:
         weights = self._tables.describe_weights()
         for gateway in sorted(gateways, key=lambda gateway: self._gateway_state(gateway) == "up")[:MAX_GATEWAYS_SHOWN]:
             name, state = gateway["name"], self._gateway_state(gateway)
-            calls = f"{gateway['calls']} of {gateway['most_calls'] or 'unlimited'}"
+            calls = f"{gateway['calls']}" + f" of {gateway['most_calls']}" * bool(gateway["most_calls"])
             ratio, delay = (format_measure(quality.get(name, {}), field) for field in ("asr_percent", "pdd_ms"))
             button = ""
             if self._shows_action_buttons:

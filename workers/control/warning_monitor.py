@@ -100,13 +100,14 @@ class WarningMonitor:
         self._publish(now)
 
     def _changed_file_warnings(self) -> Iterator[str]:
+        command = "cluster apply" if self._context.config.cluster.shared_key else "reload"
         for path in (self._context.config.path, self._context.config.routing.script):
             try:
                 content = path.read_bytes()
             except OSError:
                 content = b""
             if content != self._loaded_files.setdefault(path, content):
-                yield f"{path} has changes that are not in effect: run `sipherd reload`"
+                yield f"{path} has changes that are not in effect: run `sipherd {command}`"
 
     async def _wait_for_reload(self, timeout_s: float) -> bool:
         try:

@@ -204,7 +204,7 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(context, tim
         *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
-    assert re.findall(r"(\w+) \w+ 1 \(50%\) 0 of unlimited", visible_text(page(context))) == ["south", "north"]
+    assert re.findall(r"(\w+) \w+ 1 \(50%\) 0", visible_text(page(context))) == ["south", "north"]
 
 
 def test_user_agent_is_escaped(context):
@@ -245,7 +245,7 @@ def test_failures_are_grouped_by_cause_with_counts_and_examples(context, timekee
         call = CALL._replace(at_ms=CALL.at_ms + number, user=b"u%d@x" % number, call_id=b"%d" % number)
         timekeeper.record_event(call._replace(code=200, cause=causes.NO_AUDIO))
     silent, other = failure_rows(context)
-    assert silent.startswith("30\xd7 No audio came from either party from 30 sources")
+    assert silent.startswith("30\xd7 No audio came from either party 30 different users")
     assert (re.findall(r"u\d+@x", silent), "Open rtpengine's UDP ports" in silent) == (["u30@x", "u29@x"], True)
     assert other.startswith("1\xd7 Calls ended with 500")
     monkeypatch.setattr("workers.control.failure_report.MAX_CAUSES_SHOWN", 1)
@@ -425,7 +425,7 @@ def test_gateway_is_flagged_when_its_calls_fail_over(context, timekeeper):
         )
     timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south"))
     assert "Gateway north rejected the last 3 calls." in page(context)
-    assert "north rejecting 1 (50%) 0 of unlimited" in visible_text(page(context))
+    assert "north rejecting 1 (50%) 0" in visible_text(page(context))
     for to, is_blamed in (("0", False), ("1", True)):
         assert CommandRegistry(context).call("dr_gw_status", ["north", to]) == "OK"
         assert ("No problems detected." in page(context)) != is_blamed
@@ -455,7 +455,7 @@ def test_long_lists_show_worst_entries_and_remaining_count(context, monkeypatch)
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
     gateways, phones = visible_text(page(context)), visible_text(page(context, phones=""))
-    assert "south disabled 1 (50%) 0 of unlimited Enable 1 more." in gateways
+    assert "south disabled 1 (50%) 0 Enable 1 more." in gateways
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
 
