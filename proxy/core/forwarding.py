@@ -34,6 +34,7 @@ from proxy.core.signing.from_to_token import (
     replace_host_in_contact,
 )
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.dialog.trunk import Trunk, find_trunk
@@ -59,6 +60,9 @@ _MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_MEMOIZED_INPUT_BYTES
 _NO_REWRITTEN_HEADERS: dict[int, bytes] = {}
 _NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
+# A Record-Route parameter that tells a node without the dialog record that the call is anchored. route.py collects
+# those that start with "calle".
+MEDIA_RELAY_ROUTE_PARAM = b";callee-relay"
 # target refresh methods: RFC 3261 §12.2, RFC 6665
 _TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
 _DEFAULT_MAX_BREADTH_LINE = b"Max-Breadth: %d\r\n" % _DEFAULT_MAX_BREADTH
@@ -525,6 +529,12 @@ class ForwardingState:
         tokens = self.cached_route_params_for_caller
         if self.extra_route_params:
             tokens += self.extra_route_params
+        if (
+            self.dialog is not None
+            and self.dialog.store.rules.replicated
+            and self.dialog.has_flag(FLAG_USES_MEDIA_RELAY)
+        ):
+            tokens += MEDIA_RELAY_ROUTE_PARAM
         if target.received and not target.path:
             tokens += build_flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, call_id, target.uri, target.received)
         if target.our_name and self._must_replace_contact(target):

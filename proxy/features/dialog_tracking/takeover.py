@@ -387,7 +387,9 @@ class CallSetupFailover:
         state = None if dialog is None else self._stored_invite_if_still_valid(dialog)
         if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
             is_unknown = dialog is None or state is not None
-            return is_unknown and self.filter_for_unknown_call_messages.should_drop_unmatched_message(message, source)
+            return is_unknown and self.filter_for_unknown_call_messages.should_drop_unmatched_message(
+                message, source, dialog is not None
+            )
         if not (message.is_request or self._rule_for(state).resumes_on_response):
             return False  # the owner may receive the next response
         is_transfer_resumed = False

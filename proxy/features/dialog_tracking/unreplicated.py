@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
+from proxy.core.forwarding import MEDIA_RELAY_ROUTE_PARAM
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
@@ -72,7 +73,7 @@ class UnreplicatedDialogFilter(Feature):
         """Return True if the caller got this branch's failure from here, while the call's node was unreachable."""
         return self.forwarded_failures.contains((response.call_id, response.branch), self.worker.now)
 
-    def should_drop_unmatched_message(self, message: Message, source: Address) -> bool:
+    def should_drop_unmatched_message(self, message: Message, source: Address, has_record: bool) -> bool:
         """Return True if a response must be dropped, because an unreachable cluster peer handles its call.
 
         `message` is a response or a CANCEL that matches no known branch. A CANCEL is never dropped;
@@ -81,6 +82,9 @@ class UnreplicatedDialogFilter(Feature):
         A failure response to an INVITE may be dropped rather than forwarded to the caller, because
         the peer might react to it with authentication, failover or voicemail. The peer does none of
         that for a cancelled call, so the failure of such a call is forwarded.
+
+        The SDP of an anchored call is never forwarded as it is, because the call would be billed without audio. Its
+        sender retransmits a 2xx for 32 seconds, and then ends the call.
 
         A 481 to a CANCEL is dropped, because `guess_branches_to_cancel` may have sent that CANCEL
         to the wrong gateway.
@@ -91,9 +95,11 @@ class UnreplicatedDialogFilter(Feature):
         if message.is_request:
             self.cancelled_calls.add(call, now)
             return False
-        if message.cseq_method == "INVITE":
+        if message.cseq_method == "INVITE" and message.status < 300:
+            is_dropped = not has_record and _has_sdp_of_anchored_call(message)
+        elif message.cseq_method == "INVITE":
             may_wait = not (source.transport or self.dialog_store.rules.is_anycast_cluster)
-            is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
+            is_handled = not self.cancelled_calls.contains(call, now)
             is_dropped = (
                 may_wait and is_handled and self.messages_awaiting_replication.must_wait_for_record(message, now)
             )
@@ -104,6 +110,11 @@ class UnreplicatedDialogFilter(Feature):
         if is_dropped:
             self.worker.counters.add(RESPONSES_DROPPED, 1)
         return is_dropped
+
+
+def _has_sdp_of_anchored_call(response: Message) -> bool:
+    routes = response.values(RECORD_ROUTE)
+    return response.body_end > response.body_start and any(MEDIA_RELAY_ROUTE_PARAM in route for route in routes)
 
 
 def guess_branches_to_cancel(
