@@ -49,6 +49,8 @@ def is_being_transferred(tracker: DialogTracker, dialog: Dialog) -> bool:
 
 def store_transfer_state(record: Dialog, transfer: TransferState | None) -> None:
     """Store the state of a call transfer in the dialog record `record`. Pass None to remove the state."""
+    if transfer is not None and not record.transfer_state:  # tells a merge which copy has missed it
+        record.transfer_count = b"%d" % (int(record.transfer_count or b"0") + 1)
     record.transfer_state = b"" if transfer is None else transfer.encode()
     recompute_bridge_flag(record)
 

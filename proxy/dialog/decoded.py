@@ -146,6 +146,7 @@ class DialogRecord:
     bridge_state: bytes = declare_optional_field(b"joined")
     # state of a transfer in progress (see `TransferState`)
     transfer_state: bytes = declare_optional_field(b"plan")
+    transfer_count: bytes = declare_optional_field(b"plans")  # the transfers begun so far, in decimal
     parking_state: bytes = declare_optional_field(b"parked")  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if it differs from To
     answered_by_aor: bytes = declare_optional_field(b"answered_by")

@@ -33,7 +33,8 @@ With anycast, two nodes may both have handled one INVITE. Their dialog IDs then 
 and count as one call, and a ringing record wins over a record without any response.
 
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
-the loser's state for that leg. Each leg also gets the higher CSeq numbers of the two records.
+the loser's state for that leg. The same holds for a running transfer that only the loser knows.
+Each leg also gets the higher CSeq numbers of the two records.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ from proxy.dialog.layout import (
     FLAG_CDR_WRITE_STARTED,
     FLAG_CDR_WRITTEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
+    FLAG_HAS_BRIDGE_STATE,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAGS_OFFSET,
     INVITE_BRANCH_HASH_OFFSET,
@@ -352,6 +354,8 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
         return winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
         return winner
+    if get_u32(p, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and p[STATE_OFFSET] != STATE_DELETED:
+        winner = _add_missed_transfer(winner, loser)
     winner = _add_missing_legs_ended_by_bye(winner, loser)
     w = winner
     draft = None
@@ -383,6 +387,22 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
         CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
         read_optional_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD),
     )
+
+
+def _add_missed_transfer(winner: bytes, loser: bytes) -> bytes:
+    """Return `winner` with the running transfer of `loser`, if it has not seen that transfer begin.
+
+    The rest of `winner` stays, because its node may have moved the media.
+    """
+    count, known_count = read_optional_field_value(loser, b"plans"), read_optional_field_value(winner, b"plans")
+    transfer = read_optional_field_value(loser, b"plan")
+    is_missed = (len(count), count) > (len(known_count), known_count)
+    if not (transfer and is_missed) or read_optional_field_value(winner, b"plan"):
+        return winner
+    draft = bytearray(copy_with_optional_field(copy_with_optional_field(winner, b"plan", transfer), b"plans", count))
+    put_u32(draft, FLAGS_OFFSET, get_u32(winner, FLAGS_OFFSET) | FLAG_HAS_BRIDGE_STATE)
+    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, get_u32(loser, NEXT_TIMER_CHECK_AT_S_OFFSET))
+    return bytes(draft)
 
 
 def _has_higher_cseq(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bool:

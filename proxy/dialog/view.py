@@ -205,6 +205,7 @@ class DialogView:
     session_timer_state = _Optional(b"timers")
     bridge_state = _Optional(b"joined")
     transfer_state = _Optional(b"plan")
+    transfer_count = _Optional(b"plans")
     parking_state = _Optional(b"parked")
     bye_retries = _Optional(b"retries")
     last_seen = _Optional(b"seen")
