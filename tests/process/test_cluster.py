@@ -30,6 +30,7 @@ from tests.process.cluster_harness import (
 )
 from tests.support.servers.process_harness import Server, is_alive, wait_for
 from workers.clusterer.keys import generate_key_pair
+from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
@@ -473,3 +474,22 @@ def test_provisioned_rows_replicate_and_take_effect(make_server):
     other.start()
     wait_for(lambda: sql(one, users) == [("alice", "changed")], 60)
     wait_for(lambda: not sql(other, "SELECT * FROM domain") and not domains(other), 60)
+
+
+def test_new_node_is_not_ready_before_it_has_the_users(make_server):
+    pair = Pair(make_server)
+    one, new = (pair.node(number, pair.url(3 - number), PROVISIONED_SETTINGS) for number in (1, 2))
+    for node in (one, new):
+        create_tables(url(node))
+    add_user(url(one), "alice", "example.com", "example.com", "secret")
+    one.start().ctl("clusterer_shtag_set_active", "vip")
+    storage = one.children()["storage"]
+    os.kill(storage, signal.SIGSTOP)
+    try:
+        new.start()
+        wait_for(lambda: "on node 2, the provisioned rows have not been compared" in str(new.ctl("cluster_status")))
+        assert check_health(new.runtime_dir).status == HealthStatus.NOT_SYNCED
+    finally:
+        os.kill(storage, signal.SIGCONT)
+    wait_for(lambda: new.ctl("cluster_status")["Failover"]["ready"], 60)
+    assert sql(new, "SELECT username FROM subscriber") == [("alice",)]

@@ -24,7 +24,7 @@ from workers.clusterer.lease.status import describe_leases, find_lease_faults
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.health_problems import list_health_problems
+from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, UNCOMPARED_ROWS_TEXT, list_health_problems
 from workers.settings.config_warnings import without_ignored
 from workers.settings.sections import Config
 from workers.system import keepalived
@@ -129,7 +129,10 @@ class FailoverReadiness:
         storage = orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
         if storage.get("away"):
             yield "no database is reachable"
-        yield from (problem.reason for problem in list_health_problems(storage, tables.periodic_task_runs))
+        problems = dict(list_health_problems(storage, tables.periodic_task_runs))
+        yield from problems.values()
+        if config.cluster.provisioned and not (storage.get(STATUS_KEY_FOR_COMPARED_ROWS) or "provisioning" in problems):
+            yield UNCOMPARED_ROWS_TEXT
 
     def _find_peer_problems(self, cluster: Cluster, link_faults: dict[int, str], now: int) -> Iterator[str]:
         if not cluster.link_by_peer or not cluster.enabled:

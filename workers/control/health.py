@@ -23,7 +23,9 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.health_problems import (
     STATUS_KEY_FOR_ADDRESS_OBSTACLES,
+    STATUS_KEY_FOR_COMPARED_ROWS,
     STATUS_KEY_FOR_HEALTHIER_NODE_ID,
+    UNCOMPARED_ROWS_TEXT,
     NodeHealthProblem,
     list_health_problems,
 )
@@ -356,7 +358,9 @@ def _not_synced_reason(storage_status: dict[str, Any], cluster_status: dict[str,
     if _is_cluster_status_stale(cluster_status, wall_ms):
         return f"no cluster status update for {(wall_ms - cluster_status['at']) / 1_000:.0f} s"
     reasons = (_cluster_unsynced_reason(item["status"], item.get("tags", ())) for item in cluster_status["clusters"])
-    return next(filter(None, reasons), "")
+    has_peer = any(peer["next_hop"] for item in cluster_status["clusters"] for peer in item["status"]["peers"])
+    lacks_rows = has_peer and storage_status.get(STATUS_KEY_FOR_COMPARED_ROWS) is False
+    return next(filter(None, reasons), UNCOMPARED_ROWS_TEXT if lacks_rows else "")
 
 
 def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, Any]]) -> str:

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 # in the storage process's status: the reasons, by name
 STATUS_KEY_FOR_HEALTH_PROBLEMS: Final = "impairments"
+# in the storage process's status: False until this node has been seen to have all provisioned rows of a peer
+STATUS_KEY_FOR_COMPARED_ROWS: Final = "rows_compared"
+UNCOMPARED_ROWS_TEXT: Final = "the provisioned rows have not been compared with a peer's yet"
 # in the clusterer's status: a healthier node's ID, or 0
 STATUS_KEY_FOR_HEALTHIER_NODE_ID: Final = "hand_over_to"
 # in the clusterer's status, by sharing tag: why this node must not have the tag's virtual IP, or ""

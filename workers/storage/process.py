@@ -38,7 +38,7 @@ from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery, decode_s
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTH_PROBLEMS
+from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, STATUS_KEY_FOR_HEALTH_PROBLEMS
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import replicated_data
 from workers.settings.sections import Config
@@ -523,6 +523,7 @@ class StorageProcess:
                     JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS: (
                         self.database_set.tombstone_purge_cutoff_by_table(int(time.time()))
                     ),
+                    STATUS_KEY_FOR_COMPARED_ROWS: self.provisioning_replicator.has_compared_rows,
                     "databases": self.database_set.status_per_database(),
                     STATUS_KEY_FOR_HEALTH_PROBLEMS: self._describe_health_problems(),
                 }

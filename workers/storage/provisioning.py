@@ -89,6 +89,11 @@ class ProvisioningReplicator:
         """Return why this node may lack rows that its peers have, or "" if replication works."""
         return "" if self._sync_thread is None else self._sync_thread.failure_reason
 
+    @property
+    def has_compared_rows(self) -> bool:
+        """False until this node has been seen to have all rows of a peer."""
+        return self._sync_thread is None or self._sync_thread.has_caught_up_with_peer
+
     def on_peer_message(self, query: StorageQuery) -> None:
         """Queue a peer's provisioning replication message for the replication thread.
 
@@ -150,7 +155,7 @@ class ProvisioningSyncThread:
         self._peers_with_different_table_list: set[int] = set()
         self.failure_reason = ""  # for the health check; the main loop reads it
         # with a peer, since the start or the creation of a table
-        self._has_caught_up_with_peer = False
+        self.has_caught_up_with_peer = False
         self._last_error = ""  # what has interrupted replication since it last caught up
 
     def run(self) -> None:
@@ -205,7 +210,7 @@ class ProvisioningSyncThread:
         ):
             return ""
         # A full disk fails only the writes, so the scans in between prove nothing.
-        return self._last_error or ("" if self._has_caught_up_with_peer else "they are still being copied")
+        return self._last_error or ("" if self.has_caught_up_with_peer else "they are still being copied")
 
     def _pause(self, seconds: float) -> None:
         """Suspend the replication thread for `seconds`. Messages that peers send meanwhile are
@@ -236,7 +241,7 @@ class ProvisioningSyncThread:
             # `sipherd db create` has added a table
             if self._row_replication_state.provisioned_tables_by_name.keys() - readable:
                 self._sync_backoff_by_peer.clear()
-                self._has_caught_up_with_peer = False
+                self.has_caught_up_with_peer = False
             previous_duration_s, self._last_scan_duration_s = self._last_scan_duration_s, time.monotonic() - now
             scan_duration_s = min(previous_duration_s or self._last_scan_duration_s, self._last_scan_duration_s)
             self._earliest_scan_at = now + 2 * scan_duration_s
@@ -294,7 +299,7 @@ class ProvisioningSyncThread:
         root_hashes = (self._data_hash_by_peer[node], self._row_replication_state.record_index.overall_checksum)
         if root_hashes[0] == root_hashes[1]:
             self._row_replication_state.clear_record_errors()
-            self._has_caught_up_with_peer, self._last_error = True, ""
+            self.has_caught_up_with_peer, self._last_error = True, ""
             self._sync_pass_by_peer.pop(node, None)
             self._next_sync_pass_at = 0.0
         elif (current := self._sync_pass_by_peer.get(node)) is not None:
@@ -322,7 +327,7 @@ class ProvisioningSyncThread:
         if current is None or response.next_bucket_index:
             return
         del self._sync_pass_by_peer[node]
-        self._has_caught_up_with_peer, self._last_error = True, ""
+        self.has_caught_up_with_peer, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
         backoff_until = time.monotonic() + _BACKOFF_AFTER_EMPTY_SYNC_S
         self._sync_backoff_by_peer[node] = (
