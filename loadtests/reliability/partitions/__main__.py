@@ -48,7 +48,8 @@ _PACKET_INTERVAL_S: Final = 0.1
 _SETTLE_S: Final = 5.0  # before and after each fault
 _LONG_CALL_S: Final = 70.0
 _LONG_CALL_INTERVAL: Final = 10  # one call in so many is long
-_USERS: Final = 20_000
+_USERS_PER_CALL: Final = 3
+_MAX_RECOVERY_S: Final = 30.0
 
 
 class TrafficWithLongCalls(SimulatedTraffic):
@@ -149,17 +150,19 @@ def _test_target(
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     rows, problems = [], []
+    targets = [name for name in args.targets.split(",") if args.witness or name != "witness"]
+    trial_groups = [trials for name in targets if (trials := _list_trials(name, args))]
+    longest_s = sum(trial.seconds + _MAX_RECOVERY_S for trials in trial_groups for trial in trials)
     with (
         NamespaceNetwork() as network,
         closing(faults.PartitionedPair(network, directory, args.witness)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
         closing(UserAgentEventLoop(args.seed, _PACKET_INTERVAL_S, traffic_class=TrafficWithLongCalls)) as agents,
     ):
-        agents.run_during(lambda: pair.start(_USERS))
-        for target in args.targets.split(","):
-            if (trials := _list_trials(target, args)) and (args.witness or target != "witness"):
-                new_rows, new_problems = _test_target(agents, pair, trials, args)
-                rows, problems = rows + new_rows, problems + new_problems
+        agents.run_during(lambda: pair.start(int(_USERS_PER_CALL * args.rate * longest_s)))
+        for trials in trial_groups:
+            new_rows, new_problems = _test_target(agents, pair, trials, args)
+            rows, problems = rows + new_rows, problems + new_problems
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)

@@ -61,6 +61,7 @@ class PartitionedPair(ActiveStandbyPair):
     def make_active(self, node_number: int) -> None:
         """Hand the virtual IP over to a node, unless it has it."""
         if self.active_node.node_number != node_number:
+            wait_until(lambda: self.active_node.ctl("cluster_status")["Failover"]["ready"], _SWITCHOVER_TIMEOUT_S, 0.5)
             self.active_node.ctl("cluster_hand_over")
             if not wait_until(lambda: self.standby_node.has_virtual_ip, _SWITCHOVER_TIMEOUT_S, 0.2):
                 raise ServerFailed("the virtual IP was not handed over")
