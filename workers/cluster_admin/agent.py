@@ -108,7 +108,7 @@ class NodeAgent:
             self._runtime_dir, "audit_note", ["sipherd cluster apply", "failed" if outcome.refused else "OK"]
         )
         if outcome.refused:
-            return Response(errors=list(outcome.refused))
+            return Response(errors=list(outcome.refused), is_rejected=True)
         return self._report(f"reloaded, changed: {outcome.changed.replace(',', ', ')}")
 
     def _restart(self, _request: Request) -> Response:

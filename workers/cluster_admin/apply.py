@@ -62,6 +62,7 @@ class Node:
     state: Response = field(default_factory=Response)
     needs_restart: bool = False
     is_restarted: bool = False
+    has_rejected: bool = False
 
 
 class StepFailed(SipherdError):
@@ -84,9 +85,11 @@ class ApplyRun:
         self._changed_nodes: list[Node] = []  # their files may have been written
         self._files: dict[str, bytes] = {}
         self._previous: dict[str, bytes] = {}
+        self._has_differences = False
 
     def _step(self, node: Node, request: Request) -> Response:
         response = node.agent.run_step(request.model_copy(update={"run_id": self._run_id}))
+        node.has_rejected |= response.is_rejected
         if response.errors:
             raise StepFailed(node, response)
         return response
@@ -132,6 +135,7 @@ class ApplyRun:
                     f"this node has missed a change, which this would revert: run the command on node {node.number}, "
                     "or add --force"
                 )
+        self._has_differences = bool(differing)
         self._show_differences(differing)
         self._check_nodes()
 
@@ -189,6 +193,8 @@ class ApplyRun:
 
     def _restore(self) -> str:
         """Return all changed nodes to their former state, and say whether that has worked."""
+        if not self._has_differences:  # `_previous` is then from an earlier run, which may have succeeded long ago
+            return "No file has changed. Run the command again, or with --undo"
         failures = []
         # A node that has failed to restart must serve again before another one leaves the service.
         for node in reversed(self._changed_nodes):
@@ -205,7 +211,12 @@ class ApplyRun:
     def _restore_node(self, node: Node) -> None:
         # This node's files are already the operator's new ones, so those of its server are the peers'.
         is_edited = node is self._own and not self._options.undo
-        self._step(node, Request(step="install", files=self._previous if is_edited else node.state.files))
+        if is_edited and node.has_rejected:
+            return
+        had_new_files = not self._options.undo and not list_changed(node.state.files, self._files)
+        self._step(node, Request(step="install", files=self._previous if had_new_files else node.state.files))
+        if node.has_rejected:
+            return
         try:
             if node.is_restarted and node is not self._changed_nodes[-1]:
                 self._vacate(node)

@@ -37,6 +37,7 @@ class Response(_Message):
 
     errors: list[str] = []
     is_superseded: bool = False  # another run has begun
+    is_rejected: bool = False  # the server has rejected a reload, and so runs what it ran before
     is_running: bool = False
     is_active: bool = False
     files: dict[str, bytes] = {}

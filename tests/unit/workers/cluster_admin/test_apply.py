@@ -19,7 +19,7 @@ NEEDS_RESTART = {**NEW, "sipherd.toml": b"capacity = 2\n"}
 
 class SimulatedNode:
     def __init__(self, cluster, number):
-        self.cluster, self.number = cluster, number
+        self.cluster, self.number, self.rejects_reloads = cluster, number, False
         self.files, self.running, self.record = dict(OLD), dict(OLD), ApplyRecord()
 
     def run_step(self, request):
@@ -37,8 +37,8 @@ class SimulatedNode:
                 self.record = request.record
             case "install":
                 self.files |= request.files
-            case "reload" if needs_restart:
-                return Response(errors=["needs a restart"])
+            case "reload" if needs_restart or self.rejects_reloads:
+                return Response(errors=["rejected"], is_rejected=True)
             case _:
                 assert request.step == "reload" or self.cluster.holder != self.number, "the active node is restarted"
                 self.running = dict(self.files)
@@ -130,6 +130,26 @@ def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(holder, size,
         cluster.apply(restart=True)
         assert cluster.runs(new)
     assert position > 5 * size
+
+
+@each_layout
+@pytest.mark.parametrize("number", [1, 2])
+def test_node_that_rejects_every_reload_counts_as_restored(holder, size, number):
+    cluster = SimulatedCluster(holder, size)
+    cluster.nodes[number].rejects_reloads = True
+    with pytest.raises(SipherdError, match="All nodes run the previous version"):
+        cluster.apply(edit=NEW)
+    assert (cluster.runs(OLD), cluster.nodes[1].files) == (True, NEW)
+
+
+@each_layout
+def test_failed_run_without_a_difference_does_not_undo_an_earlier_one(holder, size):
+    cluster = SimulatedCluster(holder, size)
+    cluster.apply(edit=NEW)
+    cluster.nodes[holder].rejects_reloads = True
+    with pytest.raises(SipherdError, match="No file has changed"):
+        cluster.apply()
+    assert cluster.runs(NEW)
 
 
 @pytest.mark.parametrize(
