@@ -10,10 +10,10 @@ from workers.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand,
 from workers.settings.toml_file import runtime_dir
 
 CLUSTER_SUBCOMMANDS: Final[list[Subcommand]] = []
-_subcommand = partial(add_subcommand, CLUSTER_SUBCOMMANDS)
+register_subcommand = partial(add_subcommand, CLUSTER_SUBCOMMANDS)
 
 
-@_subcommand(
+@register_subcommand(
     "cluster apply",
     declare_argument("--dry-run", action="store_true", help="only show the difference, and check it on every node"),
     declare_argument("--undo", action="store_true", help="return to the version before the last apply"),
@@ -34,7 +34,7 @@ def cluster_apply(**arguments: Any) -> None:
     apply_to_cluster(ApplyOptions(**arguments), partial(print, flush=True))
 
 
-@_subcommand("cluster switchover", CONFIG_ARGUMENT)
+@register_subcommand("cluster switchover", CONFIG_ARGUMENT)
 def cluster_switchover(config: Path) -> None:
     """Move the service to the other node, and wait until that serves. Exit status 1 if it is not ready."""
     from workers.cluster_admin.switchover import ServiceMover
@@ -42,7 +42,9 @@ def cluster_switchover(config: Path) -> None:
     print(ServiceMover(runtime_dir(config)).switch_over())
 
 
-@_subcommand("cluster maintenance", declare_argument("state", choices=("on", "off"), help="on or off"), CONFIG_ARGUMENT)
+@register_subcommand(
+    "cluster maintenance", declare_argument("state", choices=("on", "off"), help="on or off"), CONFIG_ARGUMENT
+)
 def cluster_maintenance(state: str, config: Path) -> None:
     """Keep this node out of service, also across reboots, or end that. Exit status 1 if the other node is not ready."""
     from workers.cluster_admin.switchover import ServiceMover
@@ -51,7 +53,7 @@ def cluster_maintenance(state: str, config: Path) -> None:
     print(*(mover.begin_maintenance() if state == "on" else mover.end_maintenance()), sep="\n")
 
 
-@_subcommand("cluster agent", CONFIG_ARGUMENT)
+@register_subcommand("cluster agent", CONFIG_ARGUMENT)
 def cluster_agent(config: Path) -> None:
     """Carry out another node's `cluster apply`, which starts this through ssh."""
     from workers.cluster_admin.agent import serve_agent

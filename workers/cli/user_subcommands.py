@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 USER_SUBCOMMANDS: Final[list[Subcommand]] = []
-_subcommand = partial(add_subcommand, USER_SUBCOMMANDS)
+register_subcommand = partial(add_subcommand, USER_SUBCOMMANDS)
 _NUMBER_ARGUMENT: Final = declare_argument("number", help="NUMBER in the user's domain, or NUMBER@DOMAIN")
 
 
-@_subcommand(
+@register_subcommand(
     "user show", SIP_USER_ARGUMENT, declare_argument("--json", action="store_true", help="print JSON"), CONFIG_ARGUMENT
 )
 def show_user(user: str, json: bool, config: Path) -> None:
@@ -37,7 +37,7 @@ def show_user(user: str, json: bool, config: Path) -> None:
         print(*format_result_lines(report), sep="\n")
 
 
-@_subcommand(
+@register_subcommand(
     "user suspend",
     SIP_USER_ARGUMENT,
     declare_argument("--end-calls", action="store_true", help="also end the user's calls, except emergency calls"),
@@ -48,25 +48,25 @@ def suspend_user(user: str, end_calls: bool, config: Path) -> None:
     print(_open_account(user, config).suspend(end_calls))
 
 
-@_subcommand("user resume", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("user resume", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def resume_user(user: str, config: Path) -> None:
     """Let a suspended user register and call again."""
     print(_open_account(user, config).resume())
 
 
-@_subcommand("user set-password", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("user set-password", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
 def set_password(user: str, config: Path) -> None:
     """Change an existing user's password. It is prompted for, or read from stdin."""
     print(_open_account(user, config).set_password(read_password()))
 
 
-@_subcommand("user add-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("user add-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, CONFIG_ARGUMENT)
 def add_number(user: str, number: str, config: Path) -> None:
     """Give a user a further number (an alias). Exit status 1 if another user has it."""
     print(_open_account(user, config).add_number(number))
 
 
-@_subcommand("user remove-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, CONFIG_ARGUMENT)
+@register_subcommand("user remove-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, CONFIG_ARGUMENT)
 def remove_number(user: str, number: str, config: Path) -> None:
     """Take a further number from a user."""
     print(_open_account(user, config).remove_number(number))

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -43,6 +44,14 @@ class NodeAgent:
         self._config = config.absolute()
         self._directory, self._record_path = self._config.parent, self._config.with_name(RECORD_FILE)
         self._runtime_dir = runtime_dir(config)
+        self._handlers: dict[str, Callable[[Request], Response]] = {
+            "describe": self._describe,
+            "check": self._check,
+            "begin": self._begin,
+            "install": self._install,
+            "reload": self._reload,
+            "restart": self._restart,
+        }
 
     def run_step(self, request: Request) -> Response:
         """Run a step, and return a failure as `errors`. The steps of two runs do not overlap."""
@@ -53,7 +62,7 @@ class NodeAgent:
             fcntl.flock(lock_fd, fcntl.LOCK_EX)
             if request.step not in ("describe", "check", "begin") and request.run_id != self._read_record().run_id:
                 return Response(errors=["another `sipherd cluster apply` has taken over"], is_superseded=True)
-            response: Response = getattr(self, f"_{request.step}")(request)
+            response = self._handlers[request.step](request)
         except ConfigError as error:
             return Response(errors=list(error.errors))
         except (SipherdError, OSError, subprocess.SubprocessError) as error:

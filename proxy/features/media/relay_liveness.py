@@ -46,8 +46,11 @@ class RelayLiveness:
     def ping(self, relay_name: str) -> None:
         """Ping a relay, unless a ping is pending."""
         if relay_name not in self._pending_pings:
-            self._pending_pings.add(relay_name)
-            self._client.send_command(relay_name, {"command": "ping"}, partial(self._on_ping_result, relay_name))
+            self._send_ping(relay_name)
+
+    def _send_ping(self, relay_name: str) -> None:
+        self._pending_pings.add(relay_name)
+        self._client.send_command(relay_name, {"command": "ping"}, partial(self._on_ping_result, relay_name))
 
     def _on_ping_result(self, relay_name: str, response: NgResponse | None) -> None:
         self._pending_pings.discard(relay_name)
@@ -121,4 +124,4 @@ class RelayLiveness:
             if name not in client.relays_by_name and client.worker.now > silence.asked_at + _UNLISTED_RELAY_MEMORY_S:
                 del self._silences[name]
         for name in dict.fromkeys([*filter(client.is_relay_down, client.relays_by_name), *self._silences]):
-            self.ping(name)
+            self._send_ping(name)
