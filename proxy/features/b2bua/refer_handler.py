@@ -332,8 +332,9 @@ def _start_transfer(
         request.reply(202)  # already done, but the worker crashed before replying
         return None
     state = dialog.transfer
-    # Until the sender has answered, another callee may take the call.
-    if not dialog.sender().answered_at_ms or (state is not None and state.refer_request != refer.data):
+    # Until the sender has answered, another callee may take the call. Until it is bridged, it has no peer to transfer.
+    has_peer = dialog.sender().answered_at_ms and (dialog.bridge is None or dialog.bridge.bridged_dialog_key)
+    if not has_peer if state is None else state.refer_request != refer.data:
         request.reply(491)
         return None
     if state is None:

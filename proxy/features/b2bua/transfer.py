@@ -101,6 +101,9 @@ class Transfer(TransferorDialog):
             self.fail(result.status_line)
         elif dialog is None or state is None or state.step in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
             self.leg(result.callee).hang_up(result.sdp)
+        elif (target := self.leg(result.callee).party) is None or not target.dialog.is_live:
+            self.leg(result.callee).hang_up(result.sdp)
+            self.fail(b"487 Request Terminated")
         elif not self.leg(find_transferee(dialog, state)).defer(partial(self.on_target_result, result)):
             self.has_target_sdp, state.target_call_callee_tag = True, result.callee.callee_tag
             state.target_sdp = result.sdp

@@ -10,6 +10,7 @@ from proxy.dialog.bridged import find_transferee
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import HeadersAndBody
+from proxy.dialog.pending_byes import pending_bye_flag
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timer_negotiation import store_session_timers
 from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
@@ -45,6 +46,8 @@ class TransferorDialog(PersistentTransfer):
                 return False
             if transfer_state.last_notify_status != status:
                 transfer_state.last_notify_status, transfer_state.notify_cseq = (status, allocate_cseq(leg))
+                if leg.flags & pending_bye_flag(leg):  # a repeated BYE takes the last CSeq
+                    allocate_cseq(leg)
             headers, body = build_refer_notify_headers_and_body(transfer_state.refer_cseq, status, on_done is not None)
             content = HeadersAndBody(headers, body, _SIPFRAG_CONTENT_TYPE)
             requests[:] = [DialogRequest(leg, "NOTIFY", transfer_state.notify_cseq, callback.on_final_status, content)]

@@ -5,9 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from proxy.constants import reason_phrase
+from proxy.core.client_request import noop_status_callback
 from proxy.core.request import ServerRequest
+from proxy.dialog.nat import nat_address_for_contact
+from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
+from proxy.dialog.view import DialogView
 from proxy.features.media.leg_sdp import on_message_from_leg
 from proxy.features.uac.change import Outcome, Result
+from proxy.features.uac.dialog_client import DialogRequest
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.states import TransactionState
@@ -33,6 +39,7 @@ class Invitation(TimerOwner):
         self._leg, self.request, self._on_progress = leg, request, on_progress
         self._on_result: Callable[[Result], object] | None = on_result
         self._callee_tag = leg.reference.callee_tag  # known if another worker has had the 2xx
+        self.call: DialogView | None = None  # a snapshot of its record
         self._callee_cseq = 0  # bridging renumbers the callee's leg
         self._early_sdp = (b"", b"")  # with its To tag; some callees do not repeat it in the 2xx
         self._start_timer(_WATCHDOG_TIMER_ID)
@@ -54,15 +61,30 @@ class Invitation(TimerOwner):
         tag = response.to_tag
         leg = self._leg.legs.leg(self._leg.reference._replace(callee_tag=tag))
         party = leg.party
-        if leg.repeat_ack((tag == self._callee_tag and self._callee_cseq) or leg.first_cseq):
+        if leg.repeat_ack((tag == self._callee_tag and self._callee_cseq) or leg.first_cseq or response.cseq):
             return
-        if self._on_result is not None and self._callee_tag in (b"", tag):
+        if party is None:
+            self._hang_up_without_record(leg, response)
+            self._report(Result(Outcome.REJECTED, 487, reason_phrase(487)))
+        elif self._on_result is not None and self._callee_tag in (b"", tag):
             self._callee_tag, self._callee_cseq = tag, leg.first_cseq
-            if party is not None:
-                on_message_from_leg(party, response)
+            on_message_from_leg(party, response)
             self._report(Result(Outcome.ACCEPTED, response.status, response.reason, sdp, sdp, callee=leg.reference))
-        elif tag != self._callee_tag or party is None or not party.dialog.is_live:
+        elif tag != self._callee_tag or not party.dialog.is_live:
             leg.hang_up(sdp)
+
+    def _hang_up_without_record(self, leg: Leg, response: Message) -> None:
+        """Send ACK and BYE to a callee that answers after its call has been ended and removed."""
+        if self.call is None:
+            return
+        callee, offer = self.call.copy().add_callee(response.to_tag), extract_sdp(response)
+        callee.contact, callee.route_set = remote_target(response), extract_route_set_to_callee(response, self.call.did)
+        for branch in self.request.fork.branches if self.request.fork is not None else ():
+            if 200 <= branch.status < 300 and branch.destination is not None:
+                callee.nat_address = nat_address_for_contact(callee.contact, b"", branch.destination)
+        answer = b"" if extract_sdp(self.request.message) else leg.hold_sdp(None, offer)
+        if leg.keep_ack(response.cseq, leg.client.build_ack(callee, response.cseq, answer)):
+            leg.client.send(DialogRequest(callee, "BYE", response.cseq + 1, noop_status_callback))
 
     def _report(self, result: Result) -> None:
         on_result, self._on_result, self._on_progress = self._on_result, None, None

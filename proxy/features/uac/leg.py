@@ -160,6 +160,7 @@ class Leg:
             request.reject(503)
             return None
         dialog.update_or_retry(_mark_as_own_call, parent_key, not extract_sdp(request.message))
+        invitation.call = dialog.copy()
         if calls.failover.call_setup_takeover is not None:
             calls.failover.call_setup_takeover.attach_recovery_state_to_invite(request, dialog)
         return dialog
@@ -281,7 +282,7 @@ class Leg:
         return bool(party.update(update_remote_target, remote_target(response)))
 
     def send_ack(self, party: Party, cseq: int, sdp: bytes) -> bool:
-        """Send the ACK for a 2xx, and keep it for retransmissions. Return False if the party has no Contact."""
+        """Send the ACK for a 2xx, with the answer to its offer if any. Return False if the party has no Contact."""
         if party.is_local:
             return self.client.send(DialogRequest(party, "ACK", cseq, ignore_result))
         if self.repeat_ack(cseq):
@@ -290,7 +291,11 @@ class Leg:
             keep_rewriting_sdp_origin(party.dialog, self.reference)  # the transfer may already be over
             sdp = self.continue_session("ACK", sdp)
             store_sent_sdp(party, sdp)
-        if (ack := self.client.build_ack(party, cseq, sdp)) is None:
+        return self.keep_ack(cseq, self.client.build_ack(party, cseq, sdp))
+
+    def keep_ack(self, cseq: int, ack: AckRequest | None) -> bool:
+        """Send an ACK, and keep it while its 2xx may be retransmitted. Return False if there is none."""
+        if ack is None:
             return False
         self.legs.acks[self._key, cseq], layer = ack, self.worker.transaction_layer
         forget = OneShotCallback(partial(self.legs.acks.pop, (self._key, cseq)))

@@ -134,12 +134,16 @@ class RandomTransfer(BlindTransfer):
         NotifyingSweep(self.world.bridged_calls).process_due_dialogs()
         self.deliver(self.world.collect_sent_messages())
 
+    def retransmit_byes(self) -> None:
+        """Send each BYE again that has no final response."""
+        for name, bye in self.byes.items():
+            if not any(each.cseq_method == "BYE" and each.status >= 200 for each in self.phones[name].received):
+                self.send(self.phones[name], bye)
+
     def sweep_three_times(self) -> None:
         """Run the sweep, and the phones' retransmissions, once per second for three seconds."""
         for _ in range(3):
-            for name, bye in self.byes.items():
-                if not any(each.cseq_method == "BYE" and each.status >= 200 for each in self.phones[name].received):
-                    self.send(self.phones[name], bye)
+            self.retransmit_byes()
             for (phone, *_), answer in [*self.unacknowledged.items()]:
                 self.send(phone, answer)
             self.sweep()
@@ -190,8 +194,7 @@ class RandomTransfer(BlindTransfer):
 
         Each BYE is retransmitted first, because its worker may have crashed.
         """
-        for name, bye in self.byes.items():
-            self.send(self.phones[name], bye)
+        self.retransmit_byes()
         for _ in range(5):
             self.respond_to_all()
             self.sweep_three_times()
