@@ -32,7 +32,12 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.local_requests import build_from_and_to_headers
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.timer_negotiation import leave_refreshes_to_parties, store_sent_sdp
+from proxy.dialog.timer_negotiation import (
+    encode_agreed_timer,
+    leave_refreshes_to_parties,
+    store_agreed_timer,
+    store_sent_sdp,
+)
 from proxy.dialog.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
@@ -325,6 +330,7 @@ class BridgeManager(BridgedCalls, CallObserver):
         partner = self.find_dialog_bridged_to(dialog)
         leave_refreshes_to_parties([dialog] if partner is None else [dialog, partner], request, response)
         if partner is not None:
+            store_agreed_timer(partner, encode_agreed_timer(response, not partner.from_caller, self.worker.wall))
             store_sent_sdp(dialog.recipient(), extract_sdp(request))
             store_sent_sdp(partner.recipient(), extract_sdp(response))
 

@@ -28,7 +28,8 @@ from proxy.transaction.layer cimport Transaction
 
 cdef int STATE_EARLY, STATE_ANSWERED
 cdef int LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_STORE_SDP, LEG_FLAG_GATEWAY
-cdef unsigned int FLAGS_NEEDING_STORED_SDP
+cdef int SESSION_EXPIRES
+cdef unsigned int FLAGS_NEEDING_STORED_SDP, _FLAGS_NEEDING_AGREED_TIMER
 cdef bytes EMPTY_BYTES
 
 

@@ -20,7 +20,9 @@ from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
+    FLAG_HAS_BRIDGE_STATE,
     FLAG_HAS_SESSION_TIMER,
+    FLAG_USES_MEDIA_RELAY,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
     LEG_FLAG_STORE_SDP,
@@ -29,6 +31,7 @@ from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.pending_byes import defer_undelivered_bye
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
+from proxy.dialog.timer_negotiation import AGREED_TIMER_FIELD, encode_agreed_timer, store_agreed_timer
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.view import DialogView, Party
@@ -61,12 +64,15 @@ from proxy.features.dialog_tracking.setup_state import (
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
+from proxy.sip.header_ids import SESSION_EXPIRES
 from proxy.sip.message import Message
 
 STATE_EARLY = int(DialogState.EARLY)
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 EMPTY_BYTES = b""
 _MAX_RECENT_ANSWERS = 4_096
+# the calls in which this server may send a re-INVITE
+_FLAGS_NEEDING_AGREED_TIMER = FLAGS_NEEDING_STORED_SDP | FLAG_USES_MEDIA_RELAY | FLAG_HAS_BRIDGE_STATE
 
 
 class ForkTracker(ForkObserver):
@@ -133,6 +139,11 @@ class ForkTracker(ForkObserver):
             if to_gateway and not has_reached_recipient(forwarding, dialog, branch):
                 return
             self._apply_target_refresh(forwarding, contact or remote_target(message), branch.responder_address)
+            if message.cseq_method in ("INVITE", "UPDATE") and (
+                self.stores_sdp or dialog.has_flag(_FLAGS_NEEDING_AGREED_TIMER)
+            ):
+                timer = encode_agreed_timer(message, dialog.from_caller, self.worker.wall)
+                store_agreed_timer(dialog, timer)
             if dialog.has_bridge_state() or dialog.has_flag(FLAG_HAS_SESSION_TIMER):
                 self.bridged_calls.on_session_updated(dialog, forwarding.message, message)
         if dialog.has_flag(FLAGS_NEEDING_STORED_SDP):
@@ -171,6 +182,9 @@ class ForkTracker(ForkObserver):
                     dialog.queue_optional_field_for_next_write(b"forwarded_by", user)
             if self.stores_sdp:
                 flags |= LEG_FLAG_STORE_SDP
+            if (self.stores_sdp or dialog.has_flag(_FLAGS_NEEDING_AGREED_TIMER)) and message.has(SESSION_EXPIRES):
+                timer = encode_agreed_timer(message, True, self.worker.wall)
+                dialog.queue_optional_field_for_next_write(AGREED_TIMER_FIELD, timer)
             remove_pending_invite_on_next_write(dialog)
             dialog.on_answer(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
