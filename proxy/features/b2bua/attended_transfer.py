@@ -34,6 +34,7 @@ from proxy.features.uac.exchange import ignore_result
 from proxy.features.uac.sdp_path import RelayPath
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
+from proxy.sip.sdp_narrowing import with_codec_of
 from proxy.sip.sdp_streams import without_direction
 from proxy.subscriptions.user_calls import normalize_contact
 
@@ -179,7 +180,8 @@ class Consultation:
         if not own_offer and (result.refuses_to_offer or is_on_hold) and self._retry_with_offer(result.sdp):
             return
         failure = b"488 No Offer" if 200 <= result.status < 300 else b"%d Refused" % (result.status or 408)
-        self._report_to_transfer(own_offer, result.relayed_sdp, b"" if result.sdp else failure)
+        sdp = with_codec_of(result.relayed_sdp, result.relayed_sdp) if own_offer else result.relayed_sdp
+        self._report_to_transfer(own_offer, sdp, b"" if result.sdp else failure)
 
     def _retry_with_offer(self, target_sdp: bytes) -> bool:
         """Offer the transferee's SDP. If that is not usable, only take the target off hold, and then ask again.

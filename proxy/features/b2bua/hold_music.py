@@ -32,6 +32,7 @@ from proxy.features.media.music_on_hold import mute_replaced_party, start_music
 from proxy.features.uac.change import Change, Outcome, Result
 from proxy.features.uac.exchange import ignore_result
 from proxy.features.uac.sdp_path import DIRECT_PATH
+from proxy.sip.sdp_narrowing import with_codec_of
 from proxy.sip.sdp_streams import without_direction
 from proxy.transaction.timers import TimerOwner
 
@@ -167,6 +168,8 @@ class MusicOnHold(TimerOwner):
         """Offer the transferor's offer or answer to the transferee. The call is ended if there is none."""
         if result.sdp:
             offer = result.relayed_sdp if self.is_bridged else result.sdp
+            if self.transfer.leg(transferor).open_offer is None:  # the transferor will not see the answer
+                offer = with_codec_of(offer, offer)
             change = Change(offer, partial(self._on_transferee_reconnected, transferor))
             self.transfer.modify(self.transferee, TransferRequest.RECONNECT_TRANSFEREE, change, self.is_bridged)
         else:

@@ -71,6 +71,7 @@ from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.features.uac.exchange import ignore_result
 from proxy.features.uac.sdp_path import RelayPath
 from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
+from proxy.sip.sdp_narrowing import with_codec_of
 
 if TYPE_CHECKING:
     pass
@@ -108,6 +109,7 @@ class Transfer(TransferorDialog):
             self.has_target_sdp, state.target_call_callee_tag = True, result.callee.callee_tag
             state.target_sdp = result.sdp
             if state.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
+                state.target_sdp = with_codec_of(result.sdp, result.sdp)
                 state.target_ack_cseq = self.leg(result.callee).first_cseq
             if result.sdp:
                 self._offer_target_sdp_to_transferee(state)

@@ -154,6 +154,11 @@ class MediaSession:
         party_sdp = self.sdp_by_tag[tag]
         return party_sdp.received_sdp.replace(b"a=setup:actpass", party_sdp.dtls_role or b"a=setup:actpass")
 
+    def exchanged_sdps(self, tag: bytes, peer_tag: bytes) -> tuple[bytes, bytes]:
+        """Return the last SDPs between the party with `tag` and the relay, the answer first; empty if unknown."""
+        received = self.sdp_by_tag.get(peer_tag, PartySdp()).rewritten_sdp
+        return (received, self.sdp_from(tag)) if self.offerer_tag == tag else (self.sdp_from(tag), received)
+
     def tag_at_relay(self, tag: bytes) -> bytes:
         """Return the tag under which the media relay knows the leg with this From or To tag."""
         return tag + LINK_TAG_SUFFIX if tag and tag == self.separate_link_tag else tag

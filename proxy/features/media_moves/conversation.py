@@ -71,6 +71,14 @@ class Conversation:
             return b"" if stored is None else stored.rewritten_sdp
         return b""
 
+    def negotiated_sdps(self, party: Party) -> tuple[bytes, bytes]:
+        """Return the answer and the offer that a party last exchanged with a relay before the move."""
+        peer = next(each for each in self.parties if each.reference != party.reference)
+        for call, session in sorted(self.sessions, key=lambda item: item[0] is not party.dialog):
+            original = _read_session(call.media_before_move) if call.media_before_move else session
+            return original.exchanged_sdps(self._tag_in(call, party), self._tag_in(call, peer))
+        return b"", b""
+
     def _tag_in(self, call: Dialog, party: Party) -> bytes:
         """Return the tag that stands for a party in a call. In the bridged call, that is the tag of the link."""
         if call is party.dialog:

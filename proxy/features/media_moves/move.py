@@ -284,7 +284,7 @@ class MoveRun:
 
         sender, recipient = conversation.parties[1 - index], conversation.parties[index]
         sdp = conversation.sdp_from(sender) if passes_relays else conversation.sdp_after_relays(sender)
-        offer = MoveOffer(self._worker, sender, passes_relays)
+        offer = MoveOffer(self._worker, sender, passes_relays, conversation.negotiated_sdps(recipient))
         if sdp:
             request = Change(sdp, on_result, offer, urgency=Urgency.RESTORES_AUDIO, waits_out_glare=False)
             self._legs.leg(recipient.reference).modify(request)

@@ -12,13 +12,19 @@ from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
+from proxy.sip.sdp_narrowing import with_codec_of, with_crypto_suite_of
 
 
 class MoveOffer(SdpPath):
-    """The path of an offer from `sender` to its peer. Without `passes_relays`, the relays have already rewritten it."""
+    """The path of an offer from `sender` to its peer. Without `passes_relays`, the relays have already rewritten it.
 
-    def __init__(self, worker: WorkerContext, sender: Party, passes_relays: bool) -> None:
-        self._worker, self._passes_relays = worker, passes_relays
+    The offer keeps the codec and the crypto suite of `negotiated`, the recipient's last answer and offer.
+    """
+
+    def __init__(
+        self, worker: WorkerContext, sender: Party, passes_relays: bool, negotiated: tuple[bytes, bytes]
+    ) -> None:
+        self._worker, self._passes_relays, self._negotiated = worker, passes_relays, negotiated
         self.is_overtaken = False  # a transfer or retrieval has changed the parties meanwhile
         self.sent_sdp = b""
         self.answer_for_peer = b""  # the answer after the relays
@@ -30,8 +36,8 @@ class MoveOffer(SdpPath):
         """Pass the offer through the relays."""
 
         def send(offer: bytes) -> None:
-            self.sent_sdp = offer
-            on_sdp(offer)
+            self.sent_sdp = with_crypto_suite_of(with_codec_of(offer, self._negotiated[0]), *self._negotiated)
+            on_sdp(self.sent_sdp)
 
         self._produce(
             wrap_sdp_in_synthetic_request(party, method, 1, sdp), party_address(party.dialog, party.tag), send

@@ -8,12 +8,13 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.dialog.local_requests import HeadersAndBody, build_in_dialog_request, in_dialog_destination_of
 from proxy.dialog.view import Party
-from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.bridged_media import hops_to_party, party_address
 from proxy.features.media.leg_sdp import on_message_from_leg
 from proxy.features.media.receiving_leg import ReceivingLeg, produce_sdp
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
+from proxy.sip.sdp_narrowing import with_crypto_suite_of
 
 SdpCallback = Callable[[bytes], object]
 _DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
@@ -53,8 +54,10 @@ class RelayPath(SdpPath):
         self._worker, self._uses_link = worker, uses_link
 
     def to_party(self, party: Party, method: str, sdp: bytes, on_sdp: SdpCallback) -> None:
-        """Convert an SDP to the party's media profile."""
-        self._pass_relay(party, wrap_sdp_in_synthetic_request(party, method, 1, sdp), on_sdp)
+        """Convert an SDP to the party's media profile, with the crypto suite that it uses."""
+        exchanged = load_media_session(party.dialog).exchanged_sdps(party.tag, party.other.tag)
+        request = wrap_sdp_in_synthetic_request(party, method, 1, sdp)
+        self._pass_relay(party, request, lambda converted: on_sdp(with_crypto_suite_of(converted, *exchanged)))
 
     def from_party(self, party: Party, response: Message, is_answer: bool, on_sdp: SdpCallback) -> None:
         """Pass an SDP to the relay, except for an offer within one call, which passes it on its way to the peer."""
