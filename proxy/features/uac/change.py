@@ -102,7 +102,7 @@ class Change:
     step: StoredStep = UNSTORED_STEP
     headers: bytes = b""  # further header lines
     urgency: Urgency = Urgency.NORMAL
-    prefers_update: bool = False  # the party is known to support UPDATE
+    prefers_update: bool = False  # the party is known to support UPDATE; otherwise it is the second choice
     waits_out_glare: bool = True  # False: the result is `Outcome.BUSY`, and the feature stores when to try again
     on_overdue: Callable[[], object] | None = None  # called if the party has not responded at all for some time
     on_postponed: Callable[[], object] | None = None  # called when the request has to wait out glare

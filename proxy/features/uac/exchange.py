@@ -10,12 +10,15 @@ from proxy.constants import reason_phrase
 from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.dialog.cseq_shift import last_sent_cseq
 from proxy.dialog.local_requests import B2BUA_ALLOW_LINE, HeadersAndBody
+from proxy.dialog.states import DialogState
 from proxy.dialog.timer_negotiation import build_session_timer_headers
 from proxy.dialog.view import Party
-from proxy.features.uac.change import Change, LegState, Outcome, Result
+from proxy.features.uac.change import Change, LegState, Outcome, Result, Urgency
 from proxy.features.uac.dialog_client import DialogRequest, via_branch_hash_input
 from proxy.features.uac.glare import MAX_GLARE_RETRIES, MAX_GLARE_WAIT_S, glare_delay_s
 from proxy.features.uac.sdp_path import SdpPath
+from proxy.sip.header_ids import ALLOW, MIN_SE
+from proxy.sip.headers import parse_expires
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.layer import Transaction
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
 # Each duration gets a timer queue that the event loop scans for ever, so a random delay is put together from these.
 _DELAY_STEPS_MS: Final = (1_000, 100, 10)
+_OFFER_REJECTIONS: Final = (403, 488, 603, 606)  # also from peers that accept no re-INVITE at all
 
 
 class Exchange(TimerOwner):
@@ -39,6 +43,8 @@ class Exchange(TimerOwner):
         self.deferred: list[Callable[[], object]] = []  # called after the result
         self._method = "UPDATE" if change.prefers_update else "INVITE"
         self._sent_sdp = b""
+        self._first_rejection: Message | None = None  # set once the other method has been tried
+        self._min_interval_s = 0  # of the session timer, after a 422
         self._response: Message | None = None
         self._retries = self._timer_id = self._delay_ms = 0
         self._waited_s = 0.0
@@ -64,6 +70,8 @@ class Exchange(TimerOwner):
         if not self._reload_party() or not change.step.may_send():
             self._report(Result(Outcome.NOT_SENT))
             return
+        if self._party.state == DialogState.EARLY:  # a re-INVITE must wait for the end of the first (RFC 3261 §14.1)
+            self._method = "UPDATE"
         self.cseq = stored_cseq = 0 if self._retries else change.step.load()
         if stored_cseq or self._reserve_cseq():
             # An unchanged SDP refreshes a session (RFC 4028 §7.4); an UPDATE needs none.
@@ -74,7 +82,8 @@ class Exchange(TimerOwner):
         """Allocate and store a CSeq. Return 0 if the exchange ends instead, or restarts after a failed write."""
         self._reload_party()
         cseq = self._leg.allocate_cseq(self._party, asks_for_offer=self.change.sdp == b"")
-        if cseq and self.change.step.store(cseq):
+        # Another worker would repeat a stored CSeq as a re-INVITE.
+        if cseq and (self._method == "UPDATE" or self.change.step.store(cseq)):
             self.cseq = cseq
             return cseq
         if cseq or self._party.dialog.commit_failed:
@@ -93,8 +102,9 @@ class Exchange(TimerOwner):
         if not self._reload_party() or (not sdp and self.change.sdp != b"" and self._method == "INVITE"):
             self._report(Result(Outcome.NOT_SENT))
             return
-        is_overtaken = not is_repeated and self.cseq != last_sent_cseq(self._party)  # while a relay had the SDP
-        if is_overtaken and not self._reserve_cseq():
+        # Another request may have overtaken this one while a relay had the SDP.
+        needs_cseq = not is_repeated and not 0 < self.cseq == last_sent_cseq(self._party)
+        if needs_cseq and not self._reserve_cseq():
             return
         self._sent_sdp = self._leg.continue_session(self._method, sdp)
         if not self._leg.client.send(self._build_request()):
@@ -103,7 +113,8 @@ class Exchange(TimerOwner):
     def _build_request(self) -> DialogRequest:
         party = self._party
         headers = B2BUA_ALLOW_LINE if party.dialog.has_bridge_state() else b""
-        content = HeadersAndBody(headers + build_session_timer_headers(party) + self.change.headers, self._sent_sdp)
+        headers += build_session_timer_headers(party, self._min_interval_s)
+        content = HeadersAndBody(headers + self.change.headers, self._sent_sdp)
         request = DialogRequest(party, self._method, self.cseq, self._on_status, content, self._on_response)
         request.on_undeliverable = partial(self._report, Result(Outcome.UNDELIVERABLE))
         request.on_no_response, request.next_cseq = self._on_no_response, self._reserve_cseq
@@ -166,6 +177,8 @@ class Exchange(TimerOwner):
         self._report(Result(Outcome.ACCEPTED, response.status, response.reason, extract_sdp(response), relayed_sdp))
 
     def _on_rejected(self, response: Message) -> None:
+        if self._retry_differently(response):
+            return
         change = self.change
         delay_s = glare_delay_s(self._worker.branch_and_route_signer, self._party, response, self._retries)
         self._retries, self._waited_s = self._retries + 1, self._waited_s + delay_s
@@ -179,8 +192,34 @@ class Exchange(TimerOwner):
             return
         if self._sent_sdp:
             change.path.roll_back(self._party)
+        response = response if delay_s or response.status == 481 else self._first_rejection or response
         outcome = Outcome.BUSY if delay_s else Outcome.REJECTED
         self._report(Result(outcome, response.status, response.reason, retry_after_s=delay_s))
+
+    def _retry_differently(self, rejection: Message) -> bool:
+        """Send the same offer with a longer session interval or the other method, if that may help."""
+        min_interval = (rejection.header(MIN_SE) or b"").partition(b";")[0].strip()
+        if rejection.status == 422 and min_interval.isdigit() and not self._min_interval_s:
+            self._min_interval_s = parse_expires(min_interval) or 1
+        elif self._first_rejection is None and self._may_switch_method(rejection):
+            self._first_rejection, self._method = rejection, "UPDATE" if self._method == "INVITE" else "INVITE"
+        else:
+            return False
+        self._response, self.cseq = None, 0
+        self._enter(LegState.PENDING)
+        self._send(
+            False,
+            self._sent_sdp or (self._party.other.sdp if self._method == "INVITE" and self.change.sdp is None else b""),
+        )
+        return True
+
+    def _may_switch_method(self, rejection: Message) -> bool:
+        is_unsupported, allowed = rejection.status in (405, 501), rejection.values(ALLOW)
+        if self._method == "UPDATE":
+            return is_unsupported and self._party.is_confirmed and bool(self._sent_sdp or self._party.other.sdp)
+        if not self._sent_sdp or not (is_unsupported or rejection.status in _OFFER_REJECTIONS):
+            return False  # an UPDATE cannot ask for an offer (RFC 3311 §5.2)
+        return b"UPDATE" in allowed if allowed else is_unsupported or self.change.urgency is Urgency.RESTORES_AUDIO
 
     def _wait_for_retry(self) -> None:
         step_ms = next(step for step in _DELAY_STEPS_MS if step <= self._delay_ms)
