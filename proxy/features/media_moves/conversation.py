@@ -42,9 +42,30 @@ class Conversation:
 
     @property
     def parties(self) -> list[Party]:
-        """The parties of the answered legs that have not left."""
+        """The parties of the answered legs that have not left, or those that have early media."""
         callees = [callee for call in self.calls for callee in call.callees if callee.is_confirmed]
+        callees = callees or self._list_updatable_callees()
         return [party for callee in callees for party in (callee.other, callee) if party.is_in_call]
+
+    def _list_updatable_callees(self) -> list[Party]:
+        """Return the callee of a ringing call if its answer is reliable, which allows an UPDATE (RFC 3311 §5.1).
+
+        The caller's PRACK shows that. A call with other branches must wait, because they would keep the old session.
+        """
+        return [
+            callee
+            for call, session in self.sessions
+            if call.state == DialogState.EARLY and not call.has_bridge_state() and session.branches.count(b" ") < 2
+            for callee in call.callees
+            if callee.state == DialogState.EARLY
+            and callee.other.cseq > call.invite_cseq
+            and callee.tag in session.sdp_by_tag
+        ]
+
+    @property
+    def has_early_media(self) -> bool:
+        """True if the call is still ringing, and its parties can be sent an UPDATE."""
+        return len(self._list_updatable_callees()) == 1
 
     @property
     def is_emergency(self) -> bool:

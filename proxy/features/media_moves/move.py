@@ -166,9 +166,9 @@ class MoveRun:
         move, now, conversation = self._move, self._worker.wall_ms, self.conversation
         if not self._scheduler.settings.is_automatic and not move.is_commanded:
             self._scheduler.pause(self, _QUERY_INTERVAL_MS)
-        elif not conversation.is_established:
+        elif not self._is_movable():
             self._scheduler.pause(self, _POLL_MS)
-        elif move.cause == SESSION_LOST and not move.deadline_ms:
+        elif move.cause == SESSION_LOST and not move.deadline_ms and conversation.is_established:
             move.deadline_ms = now + self._scheduler.settings.timeout_s * 1_000
             if self._store():
                 self._attempt_when_ready()
@@ -181,6 +181,12 @@ class MoveRun:
             self._scheduler.pause(self, _POLL_MS)
         else:
             self._attempt_in_turn()
+
+    def _is_movable(self) -> bool:
+        """Return True for an established call. Early media that has failed gets one attempt, by UPDATE."""
+        move, conversation = self._move, self.conversation
+        is_first_attempt = move.cause != BY_COMMAND and not move.failures
+        return conversation.is_established or (is_first_attempt and conversation.has_early_media)
 
     def _attempt_in_turn(self) -> None:
         scheduler = self._scheduler
@@ -235,6 +241,7 @@ class MoveRun:
             store_media_relay_sdp_origins(call)
         ranks = [
             (
+                party.is_caller and conversation.has_early_media,  # the SDP in the 2xx must count as an answer
                 self._is_disconnected(party),
                 self._move.failed_party == index + 1,
                 b"a=ice-ufrag:" in conversation.sdp_from(party),
@@ -263,7 +270,7 @@ class MoveRun:
     ) -> None:
         """Re-INVITE a party. `on_done` gets its index, and the `MoveState` that applies if it rejects the offer."""
         move, conversation, state_before = self._move, self.conversation, self._move.state
-        is_possible = conversation.is_established
+        is_possible = self._is_movable()
         move.advance(MoveState.of_only(index))
         move.reinviting_until_ms = self._worker.wall_ms + _REINVITE_TIMEOUT_MS if is_possible else 0
         if not self._store(change):
@@ -276,7 +283,7 @@ class MoveRun:
             offer.answer_for_peer = result.relayed_sdp
             if not self._reload():
                 return
-            if offer.is_overtaken:
+            if offer.is_overtaken or offer.has_conversation_changed(False):
                 self._move.state = MoveState.BOTH_MOVED
                 self._end_attempt(False)
             else:

@@ -25,12 +25,12 @@ class MoveOffer(SdpPath):
         self, worker: WorkerContext, sender: Party, passes_relays: bool, negotiated: tuple[bytes, bytes]
     ) -> None:
         self._worker, self._passes_relays, self._negotiated = worker, passes_relays, negotiated
-        self.is_overtaken = False  # a transfer or retrieval has changed the parties meanwhile
+        self.is_overtaken = False  # the call has been answered, transferred or retrieved meanwhile
         self.sent_sdp = b""
         self.answer_for_peer = b""  # the answer after the relays
         sender.dialog.select_sender(sender.callee_tag, sender.is_caller)
         self._legs = find_transferable_legs(worker, sender.dialog)
-        self._bridge_states = {call.key: call.bridge_state for call in self._legs.calls}
+        self._call_states = {call.key: (call.bridge_state, call.answered_ms) for call in self._legs.calls}
 
     def to_party(self, party: Party, method: str, sdp: bytes, on_sdp: SdpCallback) -> None:
         """Pass the offer through the relays."""
@@ -54,7 +54,7 @@ class MoveOffer(SdpPath):
         hops = self._legs.list_relay_hops(message) if self._passes_relays else []
 
         def pass_on(produced: Message | None) -> None:
-            self.is_overtaken = self._has_conversation_changed(message.is_request)
+            self.is_overtaken = self.has_conversation_changed(message.is_request)
             if produced is None or self.is_overtaken:
                 on_sdp(b"")
             elif not hops:
@@ -66,10 +66,15 @@ class MoveOffer(SdpPath):
 
         pass_on(message)
 
-    def _has_conversation_changed(self, includes_transfers: bool) -> bool:
-        for key, bridge_state in self._bridge_states.items():
+    def has_conversation_changed(self, includes_transfers: bool) -> bool:
+        """Return True if the offer has been overtaken, or with `includes_transfers` is about to be."""
+        for key, state in self._call_states.items():
             call = self._legs.tracker.get_dialog(key)
-            if call is None or call.bridge_state != bridge_state or (includes_transfers and call.transfer_state):
+            if (
+                call is None
+                or (call.bridge_state, call.answered_ms) != state
+                or (includes_transfers and call.transfer_state)
+            ):
                 return True
         return False
 
