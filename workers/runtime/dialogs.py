@@ -17,6 +17,7 @@ from proxy.features.blf.notify import NotifySender
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.media_moves.scheduler import encode_check_request
 from proxy.features.pickup.call_pickup import add_pickup_branch
+from proxy.features.uac.credentials import PartyCredentials
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
@@ -117,6 +118,10 @@ def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerC
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
+        worker.features[PartyCredentials] = PartyCredentials(
+            (each.party_key, (each.username.encode(), each.password.encode()))
+            for each in process_context.config.dialog.credentials
+        )
         own_requests = bridges.in_dialog_sender
         worker.internal_message_handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = bridges.on_worker_message
         worker.internal_message_handlers[int(InternalMessage.DIALOG_TIMER_EXPIRED)] = (

@@ -1,5 +1,6 @@
 """The `[storage]` and `[dialog]` sections: databases and dialog tracking."""
 
+from ipaddress import ip_address
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, StrictBool, StrictStr, model_validator
@@ -22,6 +23,7 @@ from workers.settings.value_types import (
     FilePath,
     ProfileName,
     Seconds,
+    Secret,
     SettingsSection,
     SizeInBytes,
     WholeNumber,
@@ -113,6 +115,34 @@ class StorageSettings(SettingsSection):
         return tuple(url for url in self.urls if not backend_for_url(url))
 
 
+class PartyLogin(SettingsSection):
+    """The credentials for one PBX or phone that challenges the server's own requests."""
+
+    party: Annotated[StrictStr, Field(max_length=256)]
+    username: Annotated[StrictStr, Field(min_length=1, max_length=128)]
+    password: Annotated[Secret, Field(repr=False)]
+
+    @model_validator(mode="after")
+    def _check_party(self) -> Self:
+        try:
+            is_valid = (
+                all(self.party.partition("@")[::2]) and ":" not in self.party
+                if "@" in self.party
+                else ip_address(self.party)
+            )
+        except ValueError:
+            is_valid = False
+        if not is_valid:
+            raise ValueError(f"needs user@domain or an IP address as its party, not {self.party!r}")
+        return self
+
+    @property
+    def party_key(self) -> bytes:
+        """The party as a dialog record names it."""
+        user, at, domain = self.party.partition("@")
+        return (user + at + domain.lower() if at else str(ip_address(self.party))).encode()
+
+
 class DialogSettings(SettingsSection):
     """Dialog tracking; see docs/dialogs.md."""
 
@@ -159,6 +189,19 @@ class DialogSettings(SettingsSection):
     sharing_tag: StrictStr = ""
     """One of `[cluster] tags`. The node on which it is active sends pings, enforces timeouts and
     writes CDRs. Empty: the same as `[location] sharing_tag`; see docs/cluster.md#sharing-tags.
+    """
+
+    credentials: Annotated[
+        tuple[PartyLogin, ...],
+        SettingUnitAnnotation("login"),
+        Field(
+            max_length=10_000,
+            examples=[[{"party": "pbx@example.com", "username": "provider", "password": "file:pbx.password"}]],
+        ),
+        RELOADABLE,
+    ] = ()
+    """Credentials for a `party`, named by user@domain or IP address, that challenges the server's own BYE, re-INVITE or
+    NOTIFY. A gateway gets its own `username` and `password`.
     """
 
     lamps_show_callers: Annotated[StrictBool, RELOADABLE] = False

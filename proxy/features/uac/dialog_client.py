@@ -22,8 +22,7 @@ from proxy.dialog.reachability import put_new_address
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
-from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg, new_cnonce
+from proxy.features.dialog_tracking.target_refresh import find_user_of
 from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
 from proxy.features.topology_hiding.b2bua_tags import (
     header_changes_for_cseq_shift,
@@ -31,9 +30,10 @@ from proxy.features.topology_hiding.b2bua_tags import (
     unmask_tags_in_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
+from proxy.features.uac.credentials import create_digest_client
 from proxy.features.uac.hooks import CallObservers
 from proxy.limits.bounds import MAX_CSEQ
-from proxy.limits.counters import BYES_SENT_BY_SERVER
+from proxy.limits.counters import BYES_SENT_BY_SERVER, OWN_REQUESTS_CHALLENGED
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.message import Message, parse
@@ -77,10 +77,9 @@ class _RoutedRequest:
         self.recipient, self.method, self.cseq = request.recipient, request.method, request.cseq
         self.route, self.content = route, request.content
         if request.digest_client is not None:
-            cnonce, uri = (
-                new_cnonce(route.worker.features[Gateways].random_float_function),
-                route.destination.request_uri,
-            )
+            seed = b"cnonce " + via_branch_hash_input(self.recipient, self.method, self.cseq)
+            cnonce = route.worker.branch_and_route_signer.via_branch_for_own_request(seed)[-16:]
+            uri = route.destination.request_uri
             lines = request.digest_client.authorization_headers(self.method.encode(), uri, cnonce, self.content.body)
             self.content = replace(self.content, headers=self.content.headers + lines)
 
@@ -186,29 +185,36 @@ class DialogClient:
             deliver()
 
     def _resend_with_credentials(self, request: DialogRequest, response: Message, client: Transaction) -> bool:
-        """Resend a request with trunk credentials after a gateway has challenged it. Return False if it is not resent.
+        """Resend a challenged request with credentials. Return False if it is not resent.
 
-        An OPTIONS ping is not resent, because the challenge already shows that the gateway is up.
+        An OPTIONS ping is not resent, because the challenge already shows that the party is up.
         """
-        gateways = self.worker.features.get(Gateways)
         party = self.load_owned_party(request.recipient.reference)
-        if gateways is None or party is None or request.method == "OPTIONS":
+        if party is None or request.method == "OPTIONS":
             return False
         listener: Address = self.worker.server_identity.listeners[client.listener]
-        profiles = [] if party.is_caller else party.dialog.profiles()
-        gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
-        if gateway is None or not gateway.username:
-            return False
-        digest_client = request.digest_client or DigestClient(gateway.username, gateway.password)
-        if not digest_client.accept_challenge(response):
-            self.worker.log.warning("gateway refuses our login", gateway=gateway.name, status=response.status)
+        digest = request.digest_client or create_digest_client(self.worker, party, client.address, listener.hostport)
+        if digest is None or not digest.accept_challenge(response):
+            self._report_challenge(party, request.method, digest is not None)
             return False
         if cseq := request.next_cseq() if request.next_cseq else party.update(allocate_cseq):
             again = DialogRequest(party, request.method, cseq, request.on_status, request.content, request.on_response)
-            again.on_undeliverable, again.attempt = request.on_undeliverable, request.attempt
-            again.digest_client, again.next_cseq = digest_client, request.next_cseq
+            again.on_undeliverable, again.on_no_response = request.on_undeliverable, request.on_no_response
+            again.digest_client, again.next_cseq, again.attempt = digest, request.next_cseq, request.attempt
             self.send(again)
         return cseq is not None
+
+    def _report_challenge(self, party: Party, method: str, has_credentials: bool) -> None:
+        self.worker.counters.add(OWN_REQUESTS_CHALLENGED, 1)
+        self.worker.log.warning(
+            "party rejects our credentials"
+            if has_credentials
+            else "party demands credentials; see [dialog] credentials",
+            method=method,
+            party=party.address,
+            user=find_user_of(self.worker, party),
+            call_id=party.dialog.call_id,
+        )
 
 
 class OneShotCallback(TimerOwner):
