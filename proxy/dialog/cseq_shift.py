@@ -45,7 +45,12 @@ def last_sent_cseq(recipient: Party) -> int:
 
 
 def note_received_cseq(sender: Party, cseq: int) -> bool:
-    """Record the CSeq of a party's request. Return False unless it is the highest so far."""
+    """Record the CSeq of a party's request. Return False if nothing changes."""
+    recipient = sender.other
+    if cseq == sender.cseq == recipient.prior_shift == 0 and 0 < recipient.own_cseq < MAX_CSEQ:
+        # The record cannot tell a first request with CSeq 0 from none, so no number has been left for it.
+        recipient.prior_shift = recipient.own_cseq = recipient.own_cseq + 1
+        return True
     if cseq <= sender.cseq:
         return False
     sender.cseq = cseq

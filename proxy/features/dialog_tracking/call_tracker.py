@@ -168,7 +168,8 @@ class CallTracker(DialogObserver):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
-            if dialog.has_bridge_state():  # a transfer's NOTIFY may follow, and must not reuse this CSeq
+            # A transfer's NOTIFY may follow, and must not reuse this CSeq. CSeq 0 may need a number of its own.
+            if dialog.has_bridge_state() or forwarding_state.message.cseq == 0:
                 dialog.on_in_dialog_request(forwarding_state.message)
             if dialog.has_flag(KEEPALIVE_FLAGS):
                 self.byes.remember_pending_bye(dialog)
