@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import partial
+from dataclasses import dataclass
 from typing import Final
 
 _MAX_CHANGES_PER_CALL: Final = 32
@@ -16,17 +16,27 @@ class RetryQueue(deque[Callable[[], object]]):
     A call's next message must not overtake them: an ACK means nothing to a record that still lacks its 2xx.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, on_lost: Callable[[], object]) -> None:
+        """`on_lost` is called for each function or change that is dropped, oldest first, because there are too many."""
         super().__init__(maxlen=limit)
+        self._on_lost = on_lost
         self._changes: dict[bytes, deque[Callable[[], bool]]] = {}  # by dialog key
+
+    def append(self, retry: Callable[[], object]) -> None:
+        """Queue a function."""
+        if len(self) == self.maxlen:
+            oldest = self.popleft()
+            for _ in self._changes.pop(oldest.key, ()) if isinstance(oldest, _CallRetry) else [oldest]:
+                self._on_lost()
+        super().append(retry)
 
     def add_change(self, key: bytes, write: Callable[[], bool]) -> None:
         """Queue a change of a call. `write` returns False if it fails again."""
         if key not in self._changes:
-            if len(self._changes) == self.maxlen:
-                del self._changes[next(iter(self._changes))]
+            self.append(_CallRetry(self, key))
             self._changes[key] = deque(maxlen=_MAX_CHANGES_PER_CALL)
-            self.append(partial(self._retry_call, key))
+        elif len(self._changes[key]) == _MAX_CHANGES_PER_CALL:
+            self._on_lost()
         self._changes[key].append(write)
 
     def has_changes(self, key: bytes) -> bool:
@@ -41,7 +51,15 @@ class RetryQueue(deque[Callable[[], object]]):
         if changes:
             self._changes[key] = changes
 
-    def _retry_call(self, key: bytes) -> None:
-        self.write_changes(key)
-        if self.has_changes(key):
-            self.append(partial(self._retry_call, key))
+
+@dataclass(frozen=True, slots=True)
+class _CallRetry:
+    """The entry that writes the queued changes of one call."""
+
+    queue: RetryQueue
+    key: bytes
+
+    def __call__(self) -> None:
+        self.queue.write_changes(self.key)
+        if self.queue.has_changes(self.key):
+            self.queue.append(self)

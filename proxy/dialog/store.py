@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import cython
@@ -32,7 +33,7 @@ from proxy.dialog.retry_queue import RetryQueue
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
-from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
+from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_CHANGES_LOST, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
@@ -92,7 +93,7 @@ class DialogStore:
         self.wall_ms = 0
         self.next_dialog_id = 0
         self.reserved_dialog_ids_end = 0
-        self.commit_retry_queue = RetryQueue(MAX_QUEUED_COMMIT_RETRIES)
+        self.commit_retry_queue = RetryQueue(MAX_QUEUED_COMMIT_RETRIES, partial(counters.add, DIALOG_CHANGES_LOST, 1))
         self.changes_awaiting_replication: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_COMMIT_RETRIES)
         self.next_commit_retry_at = 0.0
         self.has_lock_timed_out = False
