@@ -30,4 +30,4 @@ cdef class MediaAnchor:
     cpdef on_session_deleted(self, Dialog dialog, bytes session_id, str recording, dict ng_response)
 
 cpdef MediaSession load_media_session(Dialog dialog)
-cpdef store_media_session(Dialog dialog, MediaSession session)
+cpdef bint store_media_session(Dialog dialog, MediaSession session, bint retries=*) except -1

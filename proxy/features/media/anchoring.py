@@ -216,9 +216,22 @@ def load_media_session(dialog: Dialog) -> MediaSession:
     return decode_media_session(dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION))
 
 
-def store_media_session(dialog: Dialog, session: MediaSession) -> None:
-    """Store a media session in its dialog's record."""
-    dialog.set_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
+def store_media_session(dialog: Dialog, session: MediaSession, retries: bool = True) -> bool:
+    """Store a session that was loaded from `dialog`. With `retries`, a failed write is repeated later.
+
+    Return False if another process has changed the session, or if the write has failed (`dialog.commit_failed`).
+    """
+    loaded = dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION)
+    is_behind = len(dialog.store.commit_retry_queue) > 0 and dialog.store.commit_retry_queue.has_changes(dialog.key)
+    arguments = dialog, None if is_behind else loaded, session.encode()
+    return dialog.commit_change(_replace_media_session, arguments, retries) is not None
+
+
+def _replace_media_session(dialog: Dialog, expected: bytes | None, session: bytes) -> bool:
+    if expected is not None and dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION) != expected:
+        return False
+    dialog.put_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION, session)
+    return True
 
 
 def _put_media_session(dialog: Dialog, session: bytes) -> bool:

@@ -20,7 +20,7 @@ cdef class PendingSdpRewrite:
     cdef RelayLeg receiver
     cdef bint is_subsequent_offer, is_offer_replayed
     cdef str relay_name
-    cdef int sent_command_count
+    cdef int sent_command_count, failed_write_count
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
@@ -30,7 +30,8 @@ cdef class PendingSdpRewrite:
     @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)
     cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
-    cdef _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp)
+    @cython.locals(is_last_attempt=bint, must_leave=bint)
+    cdef bint _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp) except -1
     cdef _fail(self)
 
 cdef bytes _sdp_for_relay(MediaSession session, bytes sender_tag, bytes sdp)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
@@ -43,6 +44,7 @@ from proxy.sip.sdp_streams import fit_streams
 # gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
 SdpRewriteCallback = Callable[[bytes | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
+_MAX_WRITE_ATTEMPTS: Final = 8  # two seconds of retries
 
 
 def rewrite_sdp(
@@ -119,6 +121,7 @@ class PendingSdpRewrite:
         self.receiver = receiver
         self.relay_name = ""  # the relay being queried
         self.sent_command_count = 0  # commands sent so far
+        self.failed_write_count = 0
         # the session as of the last command, and its stored form at that time
         self.session: MediaSession | None = None
         self.encoded_stored_session = b""
@@ -257,7 +260,8 @@ class PendingSdpRewrite:
                 rewritten_sdp = self.receiver.finish_sdp(
                     session, rewritten_sdp, session.carries_sdp_answer(self.message)
                 )
-                self._store_result(session, ng_response, rewritten_sdp)
+                if not self._store_result(session, ng_response, rewritten_sdp):
+                    return
             elif self._retry_or_fail_over(session, ng_response):
                 return
         if rewritten_sdp:
@@ -307,10 +311,13 @@ class PendingSdpRewrite:
         has_moved = bool(session.previous_relay) and session.relay_name != self.relay_name
         return has_moved and self.is_subsequent_offer and self.message.is_request
 
-    def _store_result(self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes) -> None:
-        """Store the media relay's rewritten SDP in the media session. If the call has moved to
-        another relay, delete its old session there.
+    def _store_result(self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes) -> bool:
+        """Store the relay's SDP, and complete a move that it ends. Return False if the SDP must not leave (rule R33).
+
+        After too many failed writes an offer fails. An answer then leaves, because its sender already uses the session.
         """
+        is_last_attempt = self.failed_write_count + 1 >= _MAX_WRITE_ATTEMPTS
+        must_leave = is_last_attempt and session.carries_sdp_answer(self.message)
         session.update_offer_answer_state(self.message, self.sdp_for_relay, rewritten_sdp)
         if self.receiver.via_branch:
             session.add_branch(self.receiver.via_branch)
@@ -318,13 +325,22 @@ class PendingSdpRewrite:
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
                 session.recording_files = f"{session.recording_files} {name}".strip()
-        store_media_session(self.dialog, session)
+        if not store_media_session(self.dialog, session, must_leave) and not must_leave:
+            self.failed_write_count, self.session = self.failed_write_count + 1, None
+            if is_last_attempt:
+                self.callback(None)
+            elif self.dialog.commit_failed:
+                self.dialog.store.queue_commit_retry(partial(self._on_relay_response, ng_response))
+            else:
+                self._on_relay_response(ng_response)
+            return False
         if (
             session.answerer_tag
             and (session.previous_relay or self.dialog.media_move)
             and self._completes_move(session)
         ):
             self.media_anchor.complete_move(self.dialog, "")
+        return True
 
     def _completes_move(self, session: MediaSession) -> bool:
         """Return True if this answer ends an exchange in which the parties themselves have moved to a new session."""
