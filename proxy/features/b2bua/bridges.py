@@ -544,7 +544,7 @@ def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeMana
     sender = InDialogSender(worker, tracker)
     worker.features[Legs] = Legs(sender)
     bridged_calls = worker.features[BridgeManager] = BridgeManager(worker, tracker, sender)
-    worker.features[CallObservers] = CallObservers([bridged_calls])
+    worker.features[CallObservers] = CallObservers([bridged_calls, bridged_calls.legs])
     if CallTracker in worker.features:
         worker.features[CallTracker].connect(bridged_calls.in_dialog_sender, bridged_calls)
     install_media_anchoring(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines

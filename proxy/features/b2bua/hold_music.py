@@ -21,7 +21,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferRequest, TransferState
-from proxy.dialog.bridged import confirm_leg
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import is_hold_offer
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
@@ -76,9 +75,8 @@ class MusicOnHold(TimerOwner):
         if not transferee.sdp:
             leg.hang_up(invited.sdp)
             self.continue_without_music_server()
-        elif (server := leg.party) is not None:
+        else:
             leg.confirm(transferee.relayed_sdp)
-            server.update_or_retry(confirm_leg)
             self.transferee_sdp = transferee.relayed_sdp or transferee.sdp
             self.worker.transaction_layer.timers.start(self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0)
 

@@ -182,6 +182,8 @@ class AcceptedTransfer:
                 music.continue_without_music_server()
             return
         transfer.set_transfer_state_fields(moh_call_key=key)
+        if (parent := transfer.load_dialog()) is not None:
+            transfer.bridged_calls.legs.add_dependent_leg(parent, key)
 
         def invite_media_server(offer: bytes) -> None:
             invite = _build_transfer_invite(transfer, state, transferee, key, ReferTarget(state.moh_uri), offer)

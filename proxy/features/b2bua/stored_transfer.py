@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from proxy.dialog.bridge import CallPartyReference, TransferRequest, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.states import EndReason
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
 from proxy.features.toll_fraud.parties import find_binding_of
 from proxy.features.uac.change import Change, Outcome, Result, StoredStep
@@ -144,11 +143,8 @@ class PersistentTransfer(TimerOwner):
     def end_music_on_hold(self) -> None:
         """End the call to the music-on-hold server, if there is one."""
         _, state = self.load_dialog_and_state()
-        call = self.bridged_calls.load_dialog(state.moh_call_key) if state and state.moh_call_key else None
-        if call is not None and call.is_live:
-            for server in [callee for callee in call.callees if callee.is_confirmed]:
-                self.leg(server.reference).hang_up()
-            self.bridged_calls.end_call(call.key, EndReason.DOWNSTREAM_BYE)
+        if state is not None and state.moh_call_key:
+            self.bridged_calls.legs.end_own_call(state.moh_call_key)
 
 
 class TransferStep(StoredStep):

@@ -50,7 +50,7 @@ from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
-from proxy.features.uac.leg import Legs
+from proxy.features.uac.leg import DEPENDENT_LEGS_FIELD, Legs
 from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -147,7 +147,7 @@ class InDialogSender(ByeSender):
             self.send_pending_byes(dialog)
         if dialog.has_flag(FLAG_USES_MEDIA_RELAY) and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
-        if dialog.bridge_state:
+        if dialog.bridge_state or dialog.get_optional_field(DEPENDENT_LEGS_FIELD):
             for observer in self.observers:
                 observer.on_call_ended(dialog, EndReason(dialog.end_reason))
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.client_request import AckRequest
 from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import STEP_CALLS_BRIDGED, CallPartyReference
-from proxy.dialog.bridged import find_other_dialog_of_bridge, mark_party_as_having_left
+from proxy.dialog.bridged import confirm_leg, find_other_dialog_of_bridge, mark_party_as_having_left
 from proxy.dialog.cseq_shift import allocate_cseq, last_sent_cseq, translate_cseq_for_forwarding
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
@@ -31,10 +31,12 @@ from proxy.features.media.sdp_origin import MAX_TAG_BYTES, keep_rewriting_sdp_or
 from proxy.features.uac.change import UNSTORED_STEP, Change, LegState, Outcome, Result, StoredStep
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback, via_branch_hash_input
 from proxy.features.uac.exchange import Exchange, ignore_result
+from proxy.features.uac.hooks import CallObserver
 from proxy.features.uac.invitation import Invitation
 from proxy.features.uac.loopback import InternalRequestInjector
 from proxy.features.uac.remote_target import update_remote_target
 from proxy.features.uac.sdp_path import SdpPath, wrap_sdp_in_synthetic_request
+from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.placeholder_sdp import build_hold_sdp
@@ -46,10 +48,11 @@ if TYPE_CHECKING:
 # For each party, the CSeq of this server's last re-INVITE without SDP, whose 2xx needs an answer in the ACK.
 _SOLICITED_FIELD: Final = b"solicited"
 _INITIAL_INVITE_ENTRY: Final = b"initial"  # in that field, if the initial INVITE had no SDP
+DEPENDENT_LEGS_FIELD: Final = b"legs"  # the keys of the calls that end with this one
 _LegKey = tuple[bytes, bytes, bool]
 
 
-class Legs:
+class Legs(CallObserver):
     """One worker's state of all legs. A leg that is idle has none, so any worker can speak in any call."""
 
     def __init__(self, client: InDialogSender) -> None:
@@ -62,6 +65,26 @@ class Legs:
     def leg(self, party: CallPartyReference) -> Leg:
         """Return the leg to a party. For a call that has yet to be made, its tag is empty."""
         return Leg(self, party)
+
+    def add_dependent_leg(self, call: Dialog, key: bytes) -> None:
+        """Make the call under `key`, which `Leg.invite` opens, end with `call`. It must belong to the same worker."""
+        keys = [each for _, each in decode_pairs(call.get_optional_field(DEPENDENT_LEGS_FIELD)) if each != key]
+        live = [each for each in keys if (other := self.tracker.get_dialog(each)) is not None and other.is_live]
+        encoded = encode_pairs([(b"key", each) for each in (*live, key)])
+        call.update_or_retry(Dialog.put_optional_field, DEPENDENT_LEGS_FIELD, encoded)
+
+    def on_call_ended(self, call: Dialog, reason: EndReason) -> None:
+        """End the call's dependent legs."""
+        for _, key in decode_pairs(call.get_optional_field(DEPENDENT_LEGS_FIELD)):
+            self.end_own_call(key)
+
+    def end_own_call(self, key: bytes) -> None:
+        """Hang up or cancel a call that `Leg.invite` has opened, whichever callees it has."""
+        call = self.tracker.get_dialog(key)
+        for callee in [] if call is None or not call.is_live else [each for each in call.callees if each.is_confirmed]:
+            self.leg(callee.reference).hang_up()
+        if (call := self.tracker.get_dialog(key)) is not None and call.is_live:
+            self.client.end_call(call, EndReason.DOWNSTREAM_BYE)
 
     def on_stray_response(self, response: Message, dialog: Dialog) -> bool:
         """Handle the 2xx to a re-INVITE or UPDATE whose worker has crashed. Return False for any other response."""
@@ -202,6 +225,8 @@ class Leg:
         party, cseq, current = self.party, step.load() or self.unconfirmed_cseq, self._current
         if party is not None and (self._key, cseq) not in self.legs.acks:
             self.send_ack(party, cseq, sdp)
+        if party is not None and party.dialog.is_live and step is UNSTORED_STEP:  # otherwise bridging does that
+            party.update_or_retry(confirm_leg)
         if current is not None and current.cseq == cseq:
             current.abandon()
 

@@ -495,7 +495,7 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     for spec in fields(part):
         value = getattr(part, spec.name)
         if spec.name == "unknown_optional_fields":  # these are binary, and have their own tests
-            value = [field for field in value if field[0] not in (b"branches", b"response", b"solicited")]
+            value = [field for field in value if field[0] not in (b"branches", b"response", b"solicited", b"legs")]
         if not value or spec.name in OMITTED_FIELDS:
             continue
         if spec.name.endswith("_ms"):
