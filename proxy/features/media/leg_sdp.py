@@ -14,8 +14,8 @@ from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
-from proxy.features.media.anchoring import load_media_session
-from proxy.features.media.receiving_leg import CallLegs, MessageEditor, ReceivingLeg
+from proxy.features.media.anchoring import is_media_anchored, load_media_session
+from proxy.features.media.receiving_leg import CallLegs, MessageEditor, ReceivingLeg, RelayHop
 from proxy.features.media.sdp_origin import (
     has_server_sent_sdp,
     read_stream_outline,
@@ -87,6 +87,11 @@ class TransferableLegs(CallLegs):
         super().__init__(worker, dialog)
         self.tracker, self.calls = tracker, calls
         self.parties = calls[0].sender().reference, calls[1].recipient().reference
+        self._is_anchored = is_media_anchored(dialog)
+
+    def list_relay_hops(self, message: Message) -> list[RelayHop]:
+        """Return the call, unless its request has not passed a relay. A transfer may mark it as anchored meanwhile."""
+        return super().list_relay_hops(message) if self._is_anchored or not self.dialog.is_live else []
 
     def route_message(self, message: Message, address: Address | None) -> ReceivingLeg:
         """Note the sender's m= lines, and return the leg that gets the message."""

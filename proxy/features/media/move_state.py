@@ -12,16 +12,20 @@ from typing import ClassVar, Final
 import orjson
 
 from proxy.dialog.bridge import SerializableDialogData
+from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
+from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.view import DialogView
+from proxy.dialog.view import DialogView, Party
 from proxy.features.media.quality import decode_quality_stats
 from proxy.limits import counters
+from proxy.sip.message import Message
 
 # Why a call moves, as its CDR reports it. Only the first proves that the audio has stopped.
 SESSION_LOST: Final = b"session_lost"  # the relay that had the session no longer knows it
 RELAY_UNREACHABLE: Final = b"relay_unreachable"  # its control port does not respond
 NODE_FAILOVER: Final = b"node_failover"  # the session is on a loopback address of another node
 BY_COMMAND: Final = b"command"
+EARLY_MOVE_FIELD: Final = b"early_move"
 MAX_LISTED_MOVES: Final = 10  # per CDR; the latest are kept
 
 
@@ -80,6 +84,18 @@ def is_reinviting(call: Dialog) -> bool:
     """Return True while a move's own offer is pending in a call."""
     move = load_move(call)
     return move is not None and call.store.wall_ms < move.reinviting_until_ms
+
+
+def mark_early_move(callee: Party) -> None:
+    """Store that an UPDATE is replacing the answer to the initial INVITE. This is part of a `Dialog.update`."""
+    cseq = translate_cseq_for_forwarding(callee, callee.dialog.invite_cseq)
+    callee.dialog.put_optional_field(EARLY_MOVE_FIELD, b"%d %b" % (cseq, callee.tag))
+
+
+def repeats_replaced_answer(early_move: bytes, response: Message) -> bool:
+    """Return True for a further response to the INVITE that `mark_early_move` has stored."""
+    tag = early_move.partition(b" ")[2]
+    return response.method == "INVITE" and response.to_tag == tag and response.cseq <= decode_numbers(early_move, 1)[0]
 
 
 def has_party_moved(dialog: Dialog) -> bool:

@@ -9,9 +9,10 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.commands import RelayLeg
-from proxy.features.media.sdp_rewrite import rewrite_sdp
+from proxy.features.media.sdp_rewrite import SDP_TO_REMOVE, rewrite_sdp
 from proxy.features.media.session import Link, sender_receiver_tags
 from proxy.sip.address import Address
+from proxy.sip.body import with_body
 from proxy.sip.message import Message
 from proxy.sip.sdp import copy_message_with_sdp
 
@@ -96,6 +97,8 @@ def _on_relay_passed(
 ) -> None:
     if sdp is None and (receiver.requires_relays or receiver.relay_hops[hop_index].link is None):
         callback(None)
+    elif sdp is SDP_TO_REMOVE:
+        callback(with_body(message, b"", b""))
     else:
         _pass_relay(worker, receiver, copy_message_with_sdp(message, sdp) if sdp else message, callback, hop_index + 1)
 

@@ -149,7 +149,8 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
 
     def update(dialog: Dialog) -> bool:
         is_changed = False
-        for party in [each for callee in dialog.callees if callee.is_confirmed for each in (callee.other, callee)]:
+        callees = [callee for callee in dialog.callees if callee.is_confirmed or dialog.media_move]
+        for party in [each for callee in callees for each in (callee.other, callee)]:
             name, sent = _party_origin_key(party.reference), sdp_by_tag.get(party.other.tag)
             origin = None if sent is None else _parse_origin(sent.rewritten_sdp)
             if origin is not None and not dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, name):

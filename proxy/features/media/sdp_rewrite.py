@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import LEG_FLAG_2XX_MISSED
 from proxy.dialog.states import DialogState
 from proxy.features.media.anchoring import (
     MediaAnchor,
@@ -23,6 +24,7 @@ from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
 from proxy.features.media.move_state import (
+    EARLY_MOVE_FIELD,
     NODE_FAILOVER,
     RELAY_UNREACHABLE,
     SESSION_LOST,
@@ -31,6 +33,7 @@ from proxy.features.media.move_state import (
     has_party_moved,
     is_reinviting,
     load_move,
+    repeats_replaced_answer,
     request_move,
 )
 from proxy.features.media.relays import NgResponse, ignore_response, is_unknown_session
@@ -43,6 +46,7 @@ from proxy.sip.sdp_streams import fit_streams
 
 # gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
 SdpRewriteCallback = Callable[[bytes | None], None]
+SDP_TO_REMOVE: Final = b"-"  # also for that callback
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 _MAX_WRITE_ATTEMPTS: Final = 8  # two seconds of retries
 
@@ -55,12 +59,19 @@ def rewrite_sdp(
     is_relevant = len(text) > 0 or (message.method == "INVITE" and not 0 < message.status < 200)
     current_dialog = media.reload_dialog(dialog) if is_relevant else None
     if current_dialog is None or not is_media_anchored(current_dialog):
-        callback(b"")
+        is_obsolete = (
+            current_dialog is not None and not current_dialog.is_live and _repeats_2xx(current_dialog, message)
+        )
+        callback(SDP_TO_REMOVE if is_obsolete else b"")
         return
     session = load_media_session(current_dialog)
     if not text:
         _on_message_without_sdp(media, current_dialog, session, message)
         callback(b"")
+        return
+    early_move = b"" if message.is_request else current_dialog.get_optional_field(EARLY_MOVE_FIELD)
+    if early_move and repeats_replaced_answer(early_move, message):
+        callback(SDP_TO_REMOVE)  # it has the old relay's addresses and keys (RFC 6337 §3.1.1)
         return
     if receiver.link is not None and receiver.link.tag == receiver.sender_tag:
         # the relay matches m= lines by position
@@ -75,6 +86,12 @@ def rewrite_sdp(
             rewrite.repeat_offer(session)
         else:
             rewrite.send_sdp_to_relay(session)
+
+
+def _repeats_2xx(dialog: Dialog, message: Message) -> bool:
+    """Return True for a 2xx from a callee that has answered. After the call, no relay would hide its address."""
+    callee = dialog.find_party(message.to_tag) if message.status >= 200 and message.cseq == dialog.invite_cseq else None
+    return callee is not None and callee.answered_at_ms > 0 and not callee.flags & LEG_FLAG_2XX_MISSED
 
 
 def _on_message_without_sdp(media: MediaAnchor, dialog: Dialog, session: MediaSession, message: Message) -> None:

@@ -18,7 +18,14 @@ from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
-from proxy.features.media.move_state import BY_COMMAND, RELAY_UNREACHABLE, SESSION_LOST, MediaMove, MoveState
+from proxy.features.media.move_state import (
+    BY_COMMAND,
+    RELAY_UNREACHABLE,
+    SESSION_LOST,
+    MediaMove,
+    MoveState,
+    mark_early_move,
+)
 from proxy.features.media.relays import NgResponse
 from proxy.features.media.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media_moves.conversation import Conversation, leading_key
@@ -254,6 +261,8 @@ class MoveRun:
 
     def _switch_session(self, call: Dialog) -> None:
         session = load_media_session(call)
+        if self.conversation.has_early_media:
+            mark_early_move(self.conversation.parties[1])
         if session.relay_name and not session.previous_relay:
             call.media_before_move = call.media_relay_state
             relay_name = choose_relay(self._media.relay_client, call, session, self._move)

@@ -15,6 +15,7 @@ from tests.support.media.offer_answer import ANSWERS_TO, OfferAnswerChecker, Str
 
 PROTOCOLS = {"rtp": "RTP/AVP", "srtp": "RTP/SAVP", "dtls": "UDP/TLS/RTP/SAVP", "webrtc": "UDP/TLS/RTP/SAVPF"}
 FORMATS = {"audio": ("8", "PCMA/8000"), "video": ("96", "VP8/90000")}
+AUDIO_CODECS = {"0": "PCMU/8000", "8": "PCMA/8000"}
 SUITE = "AES_CM_128_HMAC_SHA1_80"
 SDP_TYPE = "Content-Type: application/sdp"
 
@@ -30,6 +31,7 @@ class Session:
         self.port = 4000 + 10 * len(endpoint.calls)
         self.local = self.remote = self.dtls_role = ""
         self.version = self.ice_restarts = 0
+        self.codecs = endpoint.codecs  # of its latest SDP
         self.is_holding = self.is_ended = False
         endpoint.calls.append(self)
 
@@ -68,6 +70,8 @@ class Session:
 
     def answer(self, offer: str) -> str:
         self.remote, self.dtls_role = offer, self.dtls_role or "active"
+        offered = [each for stream in streams_of(offer) if stream.kind == "audio" for each in stream.formats]
+        self.codecs = [each for each in self.endpoint.codecs if each in offered] or self.endpoint.codecs
         return self._build([self._answer_stream(stream) for stream in streams_of(offer)])
 
     def on_answer(self, answer: str) -> None:
@@ -83,7 +87,9 @@ class Session:
         profile, host = self.endpoint.profile, self.endpoint.host
         port, (number, codec) = (self.port + 2 * (kind == "video")) * is_accepted, FORMATS[kind]
         secret = sha256(self.sip.name.encode()).digest()
-        lines = [f"m={kind} {port} {PROTOCOLS[profile]} {number}", f"a=rtpmap:{number} {codec}", f"a={direction}"]
+        formats = {each: AUDIO_CODECS[each] for each in self.codecs} if kind == "audio" else {number: codec}
+        lines = [f"m={kind} {port} {PROTOCOLS[profile]} {' '.join(formats)}"]
+        lines += [*(f"a=rtpmap:{each} {name}" for each, name in formats.items()), f"a={direction}"]
         if profile == "srtp" and port:
             lines.append(f"a=crypto:{suite} inline:{b64encode(secret[:30]).decode()}")
         if profile in ("dtls", "webrtc"):
@@ -126,9 +132,11 @@ class Endpoint:
         )
         self.calls: list[Session] = []
         self.checker = OfferAnswerChecker()
+        self.codecs = ["8"]  # in the order of its preference, which it keeps in an answer
         self.session_lines = ""  # further session attributes of its SDP
         self.expects_guesses = False  # a new call with another profile is no violation
-        self.call_status = self.reinvite_status = self.update_status = 200  # its responses
+        self.call_status = self.reinvite_status = 200  # its responses
+        self.update_status = 0  # 0 means the same as to a re-INVITE
         self.send(ScriptedPhone(self.name, self.at, user).register())
 
     @property
@@ -161,7 +169,7 @@ class Endpoint:
         if request.method == "INVITE":
             call.respond(self._status_for(request, sdp))
         elif request.method == "UPDATE":
-            call.respond(self.update_status, "UPDATE")
+            call.respond(self.update_status or self.reinvite_status, "UPDATE")
         elif request.method != "ACK":
             call.is_ended |= request.method in ("BYE", "CANCEL")
             call.respond(200, request.method)

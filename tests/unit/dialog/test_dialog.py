@@ -29,6 +29,7 @@ from proxy.dialog.record import read_dialog_id
 from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.replica_merge import is_dialog_tombstone
+from proxy.dialog.retry_queue import RetryQueue
 from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
 from proxy.dialog.session_timers import SessionTimer, encode_session_timers
@@ -543,6 +544,19 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
     assert (len(store.commit_retry_queue), len(store.changes_awaiting_replication)) == (
         MAX_QUEUED_COMMIT_RETRIES - COMMIT_RETRY_BATCH_SIZE,
     ) * 2
+
+
+def test_every_queued_change_is_written_or_counted():
+    lost, written = [], []
+    queue = RetryQueue(3, lambda: lost.append(1))
+    for key in [b"a"] * 40 + [b"b"]:
+        queue.add_change(key, lambda: not written.append(1))
+    for _ in range(2):
+        queue.append(lambda: written.append(1))
+    assert not queue.has_changes(b"a")
+    while queue:
+        queue.popleft()()
+    assert (len(written), len(lost)) == (3, 40)
 
 
 def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):

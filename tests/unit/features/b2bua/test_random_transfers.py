@@ -39,6 +39,8 @@ POLICIES = [
 SEEDS = [165, 107, 182, 264, 13, 232, 58, 61, 96, 163, 155, 218, 259, 196, 184, 109, 28, 190, 120]
 # chosen from 300 seeds for full coverage
 SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]
+# These have found faults.
+UNRECORDED_SEEDS = [576, 988, 1192, 1255, 2136, 2160, 2827, 3362, 3798, 3854, 4148, 4876]
 
 
 def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
@@ -183,7 +185,7 @@ def received_lines(harness):
             yield f"{name} <- {summary}" + (f" x{count}" if count > 1 else "")
 
 
-@pytest.mark.parametrize("seed", sized(SEEDS, full=range(5_000)))
+@pytest.mark.parametrize("seed", sized(SEEDS + UNRECORDED_SEEDS, full=range(5_000)))
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     rng, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
     harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, rng)

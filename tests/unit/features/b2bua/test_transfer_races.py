@@ -119,3 +119,11 @@ def test_offerless_reinvite_is_retried_after_491(tmp_path):
     assert harness.target.last("INVITE").cseq == first.cseq + 1
     harness.answer(harness.target, TARGET_SDP)
     assert media_of(harness.carrier.last("INVITE").body) == media_of(TARGET_SDP)
+
+
+def test_transferee_that_responds_500_with_retry_after_is_transferred(tmp_path):
+    harness = AutoAnswerTransfer(tmp_path)
+    harness.answer(harness.target, TARGET_SDP)
+    harness.send(harness.carrier, harness.carrier.reply(500, "INVITE", headers="Retry-After: 3"))
+    harness.advance(4), harness.answer(harness.carrier, CARRIER_SDP)
+    assert harness.transferor.last("NOTIFY").body.startswith(b"SIP/2.0 200 ")

@@ -19,6 +19,8 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from proxy.sip.patching import build_cancel
+from tests.support.media.endpoint import SDP_TYPE
+from tests.support.media.offer_answer import streams_of
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from tests.support.sizes import IS_FULL_SIZE
 from workers.settings.storage import DialogSettings
@@ -213,6 +215,53 @@ def test_glare(office, reason, party, retries_itself):
     call.respond(491), retries_itself and call.hold(False), office.wait(5)
     office.assert_connected(*calls)
     assert len(finish(office, call)["media"]["moves"]) == 1
+
+
+@pytest.mark.parametrize("event", ["move", "transfer"])
+@pytest.mark.parametrize("kinds", [("srtp", "rtp"), ("rtp", "srtp")])
+def test_offer_keeps_the_codec_and_the_crypto_suite(office, event, kinds):
+    alice, bob, carol = map(office.phone, ("alice", "bob", "carol"), (*kinds, "rtp"))
+    alice.codecs, bob.codecs, carol.codecs = ["8", "0"], ["0", "8"], ["0", "8"]
+    alice.dial("bob")
+    office.start_move("command") if event == "move" else bob.call.transfer("carol")
+    office.wait(2)
+    calls = alice.call, (bob if event == "move" else carol).call
+    office.assert_connected(*calls)
+    assert [call.codecs[0] for call in calls] == ["0", "0"]
+    for call in calls if event == "move" else calls[:1]:
+        (stream,) = streams_of(call.sip.last("INVITE").body.decode())
+        assert len(stream.keys) == (call.endpoint.profile == "srtp")
+
+
+@each_reason
+@each_party
+def test_party_that_takes_only_update_is_moved(office, reason, party):
+    calls = connect(office)
+    calls[party].endpoint.reinvite_status, calls[party].endpoint.update_status = 488, 200
+    office.start_move(reason), office.wait(3)
+    office.assert_connected(*calls)
+    assert len(finish(office, calls[0])["media"]["moves"]) == 1
+
+
+@each_reason
+@pytest.mark.parametrize("is_reliable", [False, True])
+@pytest.mark.parametrize("update_statuses", [(200, 200), (405, 200), (200, 405), (200, 100)])
+def test_early_media_moves_by_update_if_it_is_reliable_and_has_failed(office, reason, is_reliable, update_statuses):
+    office.expected_warnings.add("cannot move media")
+    alice, bob = calls = connect(office, status=183)
+    alice.endpoint.update_status, bob.endpoint.update_status = update_statuses
+    if is_reliable:
+        alice.sip.enter_dialog(alice.sip.received[-1], caller=True)
+        alice.request("PRACK", headers="RAck: 1 1 INVITE")
+    office.start_move(reason), office.wait(3)
+    is_tried = is_reliable and reason != "command"
+    assert any(each.method == "UPDATE" for each in alice.sip.received) == is_tried
+    if is_tried and update_statuses == (200, 200):
+        office.assert_connected(*calls)
+    content = {"headers": SDP_TYPE, "body": bob.local} if reason == "crash" else {}
+    bob.endpoint.send(bob.sip.reply(200, "INVITE", **content)), office.wait(40)
+    office.assert_connected(*calls)
+    assert len(finish(office, alice)["media"]["moves"]) == 1
 
 
 @pytest.mark.parametrize("reason", ["cut link", "command"])

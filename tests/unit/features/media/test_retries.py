@@ -4,9 +4,12 @@ import pytest
 
 from proxy.constants import TCP
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
+from proxy.dialog.record import dialog_key
+from proxy.features.media.anchoring import load_media_session, store_media_session
 from proxy.sip.address import address_with_transport
-from tests.support.features.fake_media_relay import FakeRelaySet, port_in, sdp
+from tests.support.features.fake_media_relay import FakeRelaySet, MediaProxy, port_in, sdp
 from tests.support.features.gateway_calls import challenge, requests
+from tests.support.features.media_call import Call
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 
@@ -57,3 +60,35 @@ def test_caller_gets_the_answer_of_a_retry(tmp_path, kind, fault):
     (retry,) = requests(after_relay([]))
     answer = after_relay(kit.answer(retry, 200, headers=SDP_TYPE, body=sdp(5000)))[-1].message
     assert (port_in(retry.message), answer.status, port_in(answer)) == (14_000, 200, 15_000)
+
+
+@pytest.mark.parametrize("is_locked_for_s", [0.5, 5])
+def test_offer_leaves_only_once_its_session_is_stored(tmp_path, is_locked_for_s):
+    call = Call(MediaProxy(tmp_path))
+    call.set_up()
+    call.relay.defers_responses, first, world = True, call.bob.last("INVITE"), call.proxy.world
+    call.request(call.alice, "INVITE", sdp(4002))
+    table, store = world.dialog_table, world.worker.dialog_tracker.store
+    stripe = table.hash_key(dialog_key(first.call_id, first.from_tag)) & table.lock_stripe_mask
+    table.lock_stripe(stripe)
+    call.relay.respond()
+    for step in range(20):
+        if step * 0.25 == is_locked_for_s:
+            assert call.bob.last("INVITE") is first
+            table.arena.unlock(table.stripe_lock_offset(stripe))
+        store.retry_failed_commits(world.now), call.proxy.wait(0.25)
+    is_sent = is_locked_for_s < 2
+    assert (port_in(call.bob.last("INVITE")), call.alice.final_response().status) == (
+        (14002, 200) if is_sent else (14000, 500)
+    )
+
+
+def test_session_does_not_overwrite_a_concurrent_change(tmp_path):
+    call = Call(MediaProxy(tmp_path))
+    call.set_up()
+    key = dialog_key(call.alice.invite.call_id, call.alice.invite.from_tag)
+    for dialog, is_first in [(call.proxy.world.bridged_calls.load_dialog(key), is_first) for is_first in (True, False)]:
+        session = load_media_session(dialog)
+        session.codecs = f"{is_first}"
+        assert store_media_session(dialog, session) == is_first
+    assert load_media_session(dialog).codecs == "True"
