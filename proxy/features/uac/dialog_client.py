@@ -22,7 +22,6 @@ from proxy.dialog.reachability import put_new_address
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.target_refresh import find_user_of
 from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
 from proxy.features.topology_hiding.b2bua_tags import (
     header_changes_for_cseq_shift,
@@ -30,10 +29,10 @@ from proxy.features.topology_hiding.b2bua_tags import (
     unmask_tags_in_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
-from proxy.features.uac.credentials import create_digest_client
+from proxy.features.uac.credentials import create_digest_client, report_challenge
 from proxy.features.uac.hooks import CallObservers
 from proxy.limits.bounds import MAX_CSEQ
-from proxy.limits.counters import BYES_SENT_BY_SERVER, OWN_REQUESTS_CHALLENGED
+from proxy.limits.counters import BYES_SENT_BY_SERVER
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.message import Message, parse
@@ -192,10 +191,9 @@ class DialogClient:
         party = self.load_owned_party(request.recipient.reference)
         if party is None or request.method == "OPTIONS":
             return False
-        listener: Address = self.worker.server_identity.listeners[client.listener]
-        digest = request.digest_client or create_digest_client(self.worker, party, client.address, listener.hostport)
+        digest = request.digest_client or create_digest_client(self.worker, party, client)
         if digest is None or not digest.accept_challenge(response):
-            self._report_challenge(party, request.method, digest is not None)
+            report_challenge(self.worker, party, client, response)
             return False
         if cseq := request.next_cseq() if request.next_cseq else party.update(allocate_cseq):
             again = DialogRequest(party, request.method, cseq, request.on_status, request.content, request.on_response)
@@ -203,18 +201,6 @@ class DialogClient:
             again.digest_client, again.next_cseq, again.attempt = digest, request.next_cseq, request.attempt
             self.send(again)
         return cseq is not None
-
-    def _report_challenge(self, party: Party, method: str, has_credentials: bool) -> None:
-        self.worker.counters.add(OWN_REQUESTS_CHALLENGED, 1)
-        self.worker.log.warning(
-            "party rejects our credentials"
-            if has_credentials
-            else "party demands credentials; see [dialog] credentials",
-            method=method,
-            party=party.address,
-            user=find_user_of(self.worker, party),
-            call_id=party.dialog.call_id,
-        )
 
 
 class OneShotCallback(TimerOwner):
