@@ -12,6 +12,7 @@ from proxy.dialog import layout
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
 from proxy.dialog.last_seen import is_witness, move_end_to_last_seen
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, HeadersAndBody
 from proxy.dialog.outage import Outage
@@ -19,6 +20,7 @@ from proxy.dialog.pending_byes import (
     PING_END_REASONS,
     list_pending_byes,
     mark_bye_as_completed,
+    mark_byes_pending,
     pending_bye_flag,
     schedule_bye_retry,
 )
@@ -40,8 +42,12 @@ class ByeSender(DialogClient):
     def end_call(self, dialog: Dialog, reason: EndReason) -> None:
         """End a call: send BYE to both parties, or cancel it if it is not yet answered."""
         if dialog.state in (DialogState.UNCONFIRMED, DialogState.EARLY):
+            invites = find_initial_invites_of_dialog(self.worker, dialog.key)
+            if not invites and self._is_about_to_be_resumed(dialog):
+                dialog.update_or_retry(_request_end_after_resume, reason)
+                return
             dialog.end(DialogEvent.ENDED_BY_SERVER, reason, _STATUS_REQUEST_TERMINATED)
-            for invite in find_initial_invites_of_dialog(self.worker, dialog.key):
+            for invite in invites:
                 invite.cancel(b"", self.worker.now)
             return
         event = DialogEvent.LIFETIME_EXPIRED if reason == EndReason.LIFETIME_TIMEOUT else DialogEvent.ENDED_BY_SERVER
@@ -51,6 +57,13 @@ class ByeSender(DialogClient):
                 observer.on_call_ended(dialog, reason)
         elif dialog.commit_failed:
             dialog.store.queue_commit_retry(partial(self.end_call, dialog, reason))
+
+    def _is_about_to_be_resumed(self, dialog: Dialog) -> bool:
+        """Return True for the call to a transfer target whose worker has crashed. Only its INVITE can be cancelled."""
+        bridge = None if dialog.has_flag(layout.FLAG_END_REQUESTED) else dialog.bridge
+        parent = self.tracker.get_dialog(bridge.transfer_dialog_key) if bridge and bridge.transfer_dialog_key else None
+        state = parent.transfer if parent is not None and parent.is_live and parent.key != dialog.key else None
+        return state is not None and state.target_call_key == dialog.key
 
     def send_pending_byes(self, dialog: DialogView, may_be_duplicate: bool = False) -> None:
         """Send the BYEs that a dialog record marks as pending, except those that await a response or their time.
@@ -136,6 +149,12 @@ class ByeSender(DialogClient):
         is_cut_off = is_unacknowledged or dialog.end_reason in _CUT_OFF_REASONS
         # A repeated BYE also gets 481 if only the response to the first was lost.
         return is_cut_off and bye_status == STATUS_NO_SUCH_DIALOG and not dialog.bye_retries
+
+
+def _request_end_after_resume(dialog: Dialog, reason: EndReason) -> bool:
+    is_marked = mark_byes_pending(dialog, reason, dialog.store.wall)
+    dialog.next_check_at += TRANSFER_RECHECK_INTERVAL_S + 1
+    return is_marked
 
 
 def _confirms_end(bye_status: int) -> bool:

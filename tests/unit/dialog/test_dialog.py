@@ -69,7 +69,7 @@ class TrackerPair:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
         self.table.reseed_dialog_id_generator(WALL_MS // 1000)
         self.members = DialogProfileTable.create(None, 100, 1_000)
-        self.slots = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
+        self.slots = ProcessTable.create(None, 2, counter_ids.DIALOG_CHANGES_LOST + 1)
         self.one = self.tracker(0, **rules)
         self.other = self.tracker(1, **rules)
 
