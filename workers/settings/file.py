@@ -130,7 +130,7 @@ def _format_error(error: ErrorDetails) -> str:
         message = _ERROR_MESSAGES[kind].format(**context)
     else:
         message = error["msg"]
-    secret_settings = {"secret", "url", "urls", "password", "api_token", "token", "accounts", "witness"}
+    secret_settings = {"secret", "url", "urls", "password", "api_token", "token", "accounts", "witness", "credentials"}
     if _contains_table(error["input"]) or secret_settings & set(error["loc"]):
         return f"{name} {message}"
     value_text = _format_value(error["input"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import pytest
@@ -366,23 +367,28 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
         "the BYE is pending until its final response"
     )
     assert not kit.answer(again, 407, headers=challenge("n2"))
-    assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
+    assert kit.log[0].startswith("party demands credentials")
+    assert kit.log[1:] == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
+
+
+def md5_of(*parts: bytes) -> bytes:
+    return hashlib.md5(b":".join(parts)).hexdigest().encode()
 
 
 def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKit) -> None:
     answered_call(kit)
-    # the same client nonce each time
-    kit.world.worker.features[Gateways].random_float_function = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    own, digests, statuses, received = kit.world.bridged_calls.in_dialog_sender, set(), [], []
+    own, statuses, received = kit.world.bridged_calls.in_dialog_sender, [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode_dialog_record(*kit.world.dialog_table.scan(0, 1000)[0][0])
         arguments = "INVITE", number, statuses.append, HeadersAndBody(body=body)
         own.send(DialogRequest(view_of(record).callees[0], *arguments, on_response=received.append))
         (again,) = requests(kit.answer(kit.world.collect_sent_messages()[0], 407, headers=covers))
-        digests.add(digest_params(again)[b"response"])
+        gateway, params = kit.world.worker.features[Gateways].gateway("north"), digest_params(again)
+        ha1, ha2 = md5_of(gateway.username, b"r", gateway.password), md5_of(b"INVITE", params[b"uri"], md5_of(body))
+        assert params[b"response"] == md5_of(ha1, b"n", params[b"nc"], params[b"cnonce"], b"auth-int", ha2)
         assert requests(kit.answer(again, 200), "ACK")
-    assert (len(digests), statuses, [message.status for message in received]) == (2, [200] * 3, [200] * 3)
+    assert (statuses, [message.status for message in received]) == ([200] * 3, [200] * 3)
 
 
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:

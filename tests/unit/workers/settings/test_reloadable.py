@@ -15,6 +15,7 @@ from proxy.features.dialog_tracking.leg_guard import LegGuard
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
+from proxy.features.uac.credentials import PartyCredentials
 from proxy.limits.algorithms import ALGORITHM_RED
 from proxy.limits.source_keys import parse_source_key
 from proxy.sip.digest_algorithms import MD5
@@ -24,7 +25,7 @@ from tests.support.workers.udp_worker import Harness
 from workers.settings.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
-from workers.settings.storage import DialogSettings
+from workers.settings.storage import DialogSettings, PartyLogin
 from workers.udp.revision import PreparedWorkerConfig
 
 # (section, setting, new value) -> (function that reads it from a worker, expected result)
@@ -66,6 +67,8 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ),
     ("dialog", "options_ping_interval", 41): (
         lambda w: w.dialog_tracker.store.rules.timer_settings.options_ping_interval_s, 41),
+    ("dialog", "credentials", (PartyLogin(party="pbx@Example.com", username="us", password="secret"),)): (
+        lambda w: w.features[PartyCredentials], {b"pbx@example.com": (b"us", b"secret")}),
     ("dialog", "reconnect_grace", 17): (lambda w: w.dialog_tracker.store.rules.timer_settings.reconnect_grace_s, 17),
     ("dialog", "reinvite_ping_interval", 301): (
         lambda w: w.dialog_tracker.store.rules.timer_settings.reinvite_ping_interval_s, 301),
