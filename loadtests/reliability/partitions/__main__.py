@@ -115,12 +115,16 @@ def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[audit
     calls = [*filter(overlaps, network.traffic.calls.values())]
     harms = [(each.call, each.text) for each in violations if each.call and overlaps(each.call)]
     silent_from = trial.healed_at if trial.target == "switch" else trial.started_at
+    silences = {call: _measure_silence_s(call, silent_from, trial.ended_at) for call in calls}
+    if trial.target == "active":
+        too_long = [(call, seconds) for call, seconds in silences.items() if seconds > _MAX_SILENCE_S]
+        network.print_traces([audit.Violation(f"silent for {seconds:.1f} s", call) for call, seconds in too_long])
     return {
         "trial": f"{trial.target} {trial.fault} {trial.seconds} s, node {trial.active_node} active",
         "calls": len(calls),
         "failed": len({call for call, text in harms if not text.startswith("silent")}),
         "dropped": len({call for call, text in harms if text.endswith("cut off")}),
-        "silence_s": round(max(_measure_silence_s(call, silent_from, trial.ended_at) for call in calls), 1),
+        "silence_s": round(max(silences.values()), 1),
         "address_moves": trial.address_moves,
     }
 
