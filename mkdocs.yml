@@ -88,7 +88,6 @@ nav:
   - Operations:
       - Running sipherd: operate.md
       - Upgrades and rollback: upgrade.md
-      - Upgrading from before 1.0: upgrade-from-0.md
       - Backup, restore and file rotation: backup.md
       - Management access and audit log: management.md
       - Monitoring: monitoring.md

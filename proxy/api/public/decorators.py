@@ -133,6 +133,20 @@ def on_every_request(handler: Any = None, *, acks: bool = False) -> Any:
     reject preloaded routes and respond to OPTIONS. The server still handles CANCEL. A policy with
     this handler can have no `on_request` or `on_in_dialog` handler.
 
+    With `acks=True`, the handler runs for each retransmission of an ACK. By then the server has restored
+    From and To, undone topology hiding, adjusted the CSeq, addressed the other leg of a transferred call,
+    and passed the SDP through the media relay. The server still handles the ACK for a parked call, and
+    that for a failure response unless a crash or a failover has lost the transaction. For an ACK:
+
+    - `relay` forwards it statelessly to all targets, and ignores q values and timeouts. The status is 200
+      at once, which does not prove delivery. It is 480 without targets, and 500 after `drop`, in a loop,
+      or at the limit of Max-Forwards or Max-Breadth.
+    - `relay_to` follows this server's Route. Without one, use `relay(next_hop=gateway.uri)` with
+      `select_gateways` and the INVITE's `key`.
+    - Without a relay, or after an exception, the ACK is dropped, and the callee ends the call after 32 s.
+    - `reply`, `challenge`, `save`, `pick_up` and `unpark` do nothing, and `authorize` returns None
+      (RFC 3261 §22.1). Other methods work as for a BYE.
+
     Args:
         acks: Also pass the ACKs that match no transaction, such as the ACK for a 2xx. The server
             then drops each one that the handler does not relay. Responses to an ACK are ignored.
