@@ -63,6 +63,8 @@ class SimulatedRelay:
             return _UNKNOWN_CALL
         if kind in (b"offer", b"answer"):
             return {"result": "ok", "sdp": self._rewrite(self._sessions.setdefault(call_id, {}), command)}
+        if kind == b"query":
+            return {"result": "ok", "tags": {tag: {} for tag in self._sessions[call_id]}}
         if kind == b"delete" and b"to-tag" not in command:
             for party in self._sessions.pop(call_id).values():
                 del self._party_by_port[party.port]

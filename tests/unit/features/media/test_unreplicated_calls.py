@@ -9,6 +9,8 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
+from proxy.features.media.move_state import NODE_FAILOVER
+from proxy.features.media_moves.relay_choice import cause_to_move
 from proxy.shm.shared_cluster_state import PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.features.fake_media_relay import MediaProxy, port_in, sdp
 from tests.support.features.media_call import Call
@@ -87,3 +89,14 @@ def test_running_transfer_survives_a_later_write_that_has_missed_it(tmp_path, tr
         call.sweep(1)
     assert find_dialog(tracker, call).transfer is None
     assert not decode_dialog_record(b"", merge(running, read_as_peer(later_by=1))).transfer_state, "it has failed"
+
+
+@pytest.mark.parametrize(
+    ("tags", "cause"), [([b"alice2", b"bob"], b""), ([], b""), ([b"alice2", b"", b"other branch"], NODE_FAILOVER)]
+)
+def test_leftover_session_on_a_returning_nodes_relay_does_not_stop_the_move(tmp_path, tags, cause):
+    call = Call(proxy := MediaProxy(tmp_path, policy))
+    tracker = join_cluster(proxy)
+    call.set_up()
+    response = {b"result": b"ok", b"tags": {tag: {} for tag in tags}}
+    assert cause_to_move(find_dialog(tracker, call), "127.0.0.1:2223", response) == cause
