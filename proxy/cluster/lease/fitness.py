@@ -16,6 +16,7 @@ from proxy.cluster.lease.timing import NEVER, RENEWAL_INTERVAL_MS, RETRY_INTERVA
 
 _STRICTER_PROBE_INTERVAL_MS: Final = 5_000
 _FALLBACK_DELAY_MS: Final = 2_000
+_LOSSLESS_PERIOD_MS: Final = 8_000
 
 
 class ProbeMethod(IntEnum):
@@ -95,9 +96,14 @@ class Fitness:
         is_current = received_at - peer.router_response_age_ms >= silent_since + RENEWAL_INTERVAL_MS
         return is_current and peer.router_reachable_ms >= min(received_at - silent_since, STANDBY_WAIT_MS)
 
-    def describe(self, now: int) -> tuple[int, int, int]:
-        """Return the last three fields of a `LeaseMessage`."""
+    def has_worse_link_than(self, peer: LeaseMessage, now: int) -> bool:
+        """Return True if this node loses packets and a peer does not. A router's rate limit would affect both."""
+        return self.history.is_lossy(now) and peer.is_lossless and peer.probe_method >= self.method
+
+    def describe(self, now: int) -> tuple[bool, int, int, int]:
+        """Return the last four fields of a `LeaseMessage`."""
         if not self.history.is_reachable(now):
-            return self.method, NO_ROUTER_RESPONSE, NO_ROUTER_RESPONSE
+            return False, self.method, NO_ROUTER_RESPONSE, NO_ROUTER_RESPONSE
         reachable_ms = min(now - self.history.reachable_since, NO_ROUTER_RESPONSE - 1)
-        return self.method, min(now - self.history.confirmed_at, reachable_ms), reachable_ms
+        is_lossless = self.history.pending_count <= 1 and now - self.history.lossless_since >= _LOSSLESS_PERIOD_MS
+        return is_lossless, self.method, min(now - self.history.confirmed_at, reachable_ms), reachable_ms

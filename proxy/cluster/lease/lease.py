@@ -6,6 +6,7 @@ address. While none does, keepalived or Pacemaker chooses among the nodes that m
 - A node gets the lease if each peer votes for it or is silent. Silence counts only if this node is fit, the virtual IP
   does not respond, and the witness, if there is one, agrees.
 - It loses the lease if it loses the address, if it is cut off, if a peer is fitter, or if it meets an older holder.
+  It hands the lease over in maintenance, and if its link loses packets while that of a peer does not.
 - It must confirm the lease after a pause of `LEASE_MS`, in which a peer may have taken over.
 """
 
@@ -36,6 +37,7 @@ _SIMULTANEOUS_LOSS_MS: Final = 2_000  # a peer that fell silent earlier than the
 _HANDOVER_NOTICE_MS: Final = 300  # for the peer's keepalived to start listening
 _HANDOVER_TIMEOUT_MS: Final = 10_000
 _HANDOVER_RETRY_DELAY_MS: Final = 60_000
+_LOSSY_HANDOVER_INTERVAL_MS: Final = 600_000  # the loss may follow the traffic
 _FORCE_MS: Final = 10_000
 _OLDEST_LEASE_MS: Final = 1 << 48
 
@@ -87,7 +89,7 @@ class Lease:
         self._vote = 0
         self._updated_at = self._listening_since = self._requested_at = self._free_since = now
         self._acquired_at = self._fit_holder_since = self._released_at = NEVER
-        self._handover_at = self._replaced_at = self._forced_at = NEVER
+        self._handover_at = self._left_lossy_link_at = self._replaced_at = self._forced_at = NEVER
 
     @property
     def is_held(self) -> bool:
@@ -175,9 +177,13 @@ class Lease:
             self._continue_handover(now)
         elif self._state.is_in_maintenance and may_hand_over and self.has_successor(now):
             self.hand_over(now)
+        elif now >= self._left_lossy_link_at + _LOSSY_HANDOVER_INTERVAL_MS and self._has_peer_with_better_link(now):
+            self._handover_at = self._left_lossy_link_at = now
+            self.role = LeaseRole.HANDING_OVER
 
     def _continue_handover(self, now: int) -> None:
-        if now >= self._handover_at + _HANDOVER_TIMEOUT_MS or not self.has_successor(now):
+        is_successor_gone = not self.has_successor(now) and self._handover_at != self._left_lossy_link_at
+        if now >= self._handover_at + _HANDOVER_TIMEOUT_MS or is_successor_gone:
             self.role, self.obstacle = LeaseRole.HOLDING, None  # nothing moves the address
         elif now >= self._handover_at + _HANDOVER_NOTICE_MS:
             self.obstacle = Obstacle.HANDING_OVER
@@ -375,3 +381,7 @@ class Lease:
         is_fitter = self._state.fitness.is_peer_fitter
         peers = filter(self._is_available, self._list_peers_in_contact(now))
         return any(peer.message is not None and is_fitter(peer.message, peer.received_at, now) for peer in peers)
+
+    def _has_peer_with_better_link(self, now: int) -> bool:
+        messages = (peer.message for peer in self._list_peers_in_contact(now) if self._is_available(peer))
+        return any(message and self._state.fitness.has_worse_link_than(message, now) for message in messages)

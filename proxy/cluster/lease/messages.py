@@ -2,7 +2,7 @@
 
     u64  the sender's monotonic clock
     u64  that field of the last LEASE frame that the sender has received from the recipient; 0 if there is none
-    u8   flags: 1 this frame responds to one, 2 available, 4 the witness is unreachable
+    u8   flags: 1 this frame responds to one, 2 available, 4 the witness is unreachable, 8 the router misses no probes
     u8   the method with which the sender probes its router
     u32  age of the router's last response, and u32 age of the first one since an outage; both all ones if it is silent
     u8   number of claims; each: u64 tag epoch, u64 milliseconds held, u16 vote, u8 role, u8 name length, name
@@ -21,7 +21,7 @@ from proxy.errors import BadClusterFrame
 NO_ROUTER_RESPONSE: Final = 0xFFFF_FFFF
 _HEADER: Final = Struct("<QQBBIIB")
 _CLAIM: Final = Struct("<QQHBB")
-_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS = 1, 2, 4
+_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS, _IS_LOSSLESS = 1, 2, 4, 8
 
 
 class LeaseRole(IntEnum):
@@ -52,6 +52,7 @@ class LeaseMessage(NamedTuple):
     is_response: bool = False
     is_available: bool = True  # False in maintenance, and while the server stops
     has_lost_witness: bool = False
+    is_lossless: bool = False
     probe_method: int = 0
     router_response_age_ms: int = NO_ROUTER_RESPONSE
     router_reachable_ms: int = NO_ROUTER_RESPONSE
@@ -62,6 +63,7 @@ class LeaseMessage(NamedTuple):
             _IS_RESPONSE * self.is_response
             | _IS_AVAILABLE * self.is_available
             | _HAS_LOST_WITNESS * self.has_lost_witness
+            | _IS_LOSSLESS * self.is_lossless
         )
         router = self.probe_method, self.router_response_age_ms, self.router_reachable_ms
         parts = [_HEADER.pack(self.sent_at, self.echoed_sent_at, flags, *router, len(self.claims))]
@@ -83,5 +85,5 @@ class LeaseMessage(NamedTuple):
             offset = len(body) + 1
         if offset > len(body):
             raise BadClusterFrame("truncated lease message")
-        booleans = bool(flags & _IS_RESPONSE), bool(flags & _IS_AVAILABLE), bool(flags & _HAS_LOST_WITNESS)
+        booleans = [bool(flags & bit) for bit in (_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS, _IS_LOSSLESS)]
         return cls(sent_at, echoed_sent_at, claims, *booleans, *router)

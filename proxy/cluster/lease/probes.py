@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final
 
 from proxy.cluster.lease.timing import NEVER, PROBE_TIMEOUT_MS, RETRY_INTERVAL_MS
@@ -9,6 +10,9 @@ from proxy.cluster.lease.timing import NEVER, PROBE_TIMEOUT_MS, RETRY_INTERVAL_M
 _MISSED_PROBES_FOR_LOSS: Final = 6
 _MAX_PENDING_PROBES: Final = 32
 _FAST_RETRY_PERIOD_MS: Final = 1_000
+# A link is lossy if probes were missed so many separate times within this period.
+_GAPS_FOR_PACKET_LOSS: Final = 4
+_PACKET_LOSS_PERIOD_MS: Final = 4_000
 
 
 class ProbeHistory:
@@ -23,6 +27,8 @@ class ProbeHistory:
         self.reachable_since = NEVER  # the first such probe since the target was lost
         self.lossless_since = NEVER  # the first such probe since any was missed
         self._pending: list[int] = []
+        self._gap_times = deque([NEVER] * _GAPS_FOR_PACKET_LOSS, _GAPS_FOR_PACKET_LOSS)
+        self._lossy_since = NEVER
 
     @property
     def pending_count(self) -> int:
@@ -54,12 +60,20 @@ class ProbeHistory:
             self.reachable_since = self.lossless_since = sent_at
         elif missed_count:
             self.lossless_since = sent_at
+            if sent_at - self._gap_times[-1] >= _PACKET_LOSS_PERIOD_MS:
+                self._lossy_since = sent_at
+            self._gap_times.append(sent_at)
         self.confirmed_at = sent_at
         del self._pending[: missed_count + 1]
 
     def is_lost(self, now: int) -> bool:
         """Return True if so many probes in a row have had no response that packet loss does not explain it."""
         return self._is_loss(len(self._pending), now)
+
+    def is_lossy(self, now: int) -> bool:
+        """Return True if the target responds, but has kept missing probes for longer than a burst."""
+        is_lasting = self._gap_times[-1] - self._lossy_since >= _PACKET_LOSS_PERIOD_MS // 2
+        return is_lasting and now - self._gap_times[0] < _PACKET_LOSS_PERIOD_MS
 
     def is_reachable(self, now: int) -> bool:
         """Return True if the target has responded, and has not been lost since."""

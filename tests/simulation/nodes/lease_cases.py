@@ -204,6 +204,24 @@ def handover_to_stopped_keepalived(pair: Pair) -> None:
     pair.expect(pair.first, 5.5)
 
 
+def lossy_link(pair: Pair) -> None:
+    """Loss at both nodes moves nothing. Loss that follows the traffic moves the address there and back only once."""
+    for node in pair.network.nodes:
+        pair.network.set_links(node, 1, 0.8, is_public_only=True)  # as if the router limited its responses
+    pair.expect_no_change(6)
+    for holder, standby, moves in (
+        (pair.first, pair.second, 1),
+        (pair.second, pair.first, 1),
+        (pair.first, pair.second, 0),
+    ):
+        pair.network.set_links(standby, 1, 1)
+        pair.network.set_links(holder, 0.8, 0.8, is_public_only=True)
+        if not (moves and pair.scenario.router_probes):
+            pair.expect_no_change(11)
+            return
+        pair.expect(standby, 11)
+
+
 def maintenance(pair: Pair) -> None:
     pair.command(pair.first, "maintenance", status=True)
     pair.expect(pair.second, 0.6)
@@ -231,7 +249,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
-        *(maintenance, maintenance_of_the_last_node),
+        *(lossy_link, maintenance, maintenance_of_the_last_node),
     )
 }
 

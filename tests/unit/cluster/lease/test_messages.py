@@ -12,7 +12,7 @@ CLAIMS = st.builds(Claim, st.sampled_from(LeaseRole), st.integers(0, 65_535), U6
 MESSAGES = st.builds(
     LeaseMessage,
     *(U64, U64, st.dictionaries(st.text("abc-_09", min_size=1, max_size=32), CLAIMS, max_size=4)),
-    *(st.booleans(), st.booleans(), st.booleans(), st.integers(0, 2), U32, U32),
+    *(*[st.booleans()] * 4, st.integers(0, 2), U32, U32),
 )
 
 
@@ -22,7 +22,7 @@ def test_message_survives_fields_that_a_later_version_appends(message, appended)
 
 
 def test_format_is_fixed_and_every_truncation_is_rejected():
-    body = LeaseMessage(1, 2, {"vip": Claim(LeaseRole.HOLDING, 4, 5, 6)}, True, True, False, 2, 7, 8).encode()
+    body = LeaseMessage(1, 2, {"vip": Claim(LeaseRole.HOLDING, 4, 5, 6)}, True, True, False, False, 2, 7, 8).encode()
     assert body.hex() == (
         "0100000000000000 0200000000000000 03 02 07000000 08000000 01"
         "0600000000000000 0500000000000000 0400 03 03 766970"
