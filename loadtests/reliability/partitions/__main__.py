@@ -7,7 +7,8 @@ than any fault. It requires root, keepalived, nftables and rtpengine, and for --
 
 standby, firewall, witness: no call may be harmed, and the virtual IP must not move.
 split: the same, with a witness. Without one, the result is only reported.
-active: no established call may be dropped, or be silent for more than 2.5 s.
+active: no established call may be dropped, or be silent for more than 2.5 s. A lossy link makes the audio
+    choppy until the node hands over, so its silence is only reported.
 switch: no established call may be dropped. Silence is counted from the end of the outage.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
@@ -58,7 +59,7 @@ class TrafficWithLongCalls(SimulatedTraffic):
     def plan_call(self, kind: str, hides_topology: bool) -> Call:
         """Return a new call."""
         call = super().plan_call(kind, hides_topology)
-        if len(self.calls) % _LONG_CALL_INTERVAL == 0:
+        if len(self.calls) % _LONG_CALL_INTERVAL == 0 and kind != "dead":  # its end takes a minute to detect
             call.talk_s = _LONG_CALL_S
         return call
 
@@ -134,8 +135,9 @@ def _find_problems(target: str, rows: list[LoadTestJsonReport], violations: list
         yield from map(str, violations)
         yield from (f"{row['trial']}: the virtual IP has moved" for row in rows if row["address_moves"])
     yield from (f"{row['trial']}: a call was dropped" for row in rows if row["dropped"])
-    if target == "active":
-        yield from (f"{row['trial']}: too much silence" for row in rows if row["silence_s"] > _MAX_SILENCE_S)
+    for row in rows if target == "active" else ():
+        if row["silence_s"] > _MAX_SILENCE_S and " lossy " not in row["trial"]:
+            yield f"{row['trial']}: too much silence"
 
 
 def _test_target(

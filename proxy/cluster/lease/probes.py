@@ -10,7 +10,7 @@ from proxy.cluster.lease.timing import NEVER, PROBE_TIMEOUT_MS, RETRY_INTERVAL_M
 _MISSED_PROBES_FOR_LOSS: Final = 6
 _MAX_PENDING_PROBES: Final = 32
 _FAST_RETRY_PERIOD_MS: Final = 1_000
-# A link is lossy if probes were missed so many separate times within this period.
+# A link is lossy if probes were missed so many separate times within this period, and for longer than it.
 _GAPS_FOR_PACKET_LOSS: Final = 4
 _PACKET_LOSS_PERIOD_MS: Final = 4_000
 
@@ -72,7 +72,7 @@ class ProbeHistory:
 
     def is_lossy(self, now: int) -> bool:
         """Return True if the target responds, but has kept missing probes for longer than a burst."""
-        is_lasting = self._gap_times[-1] - self._lossy_since >= _PACKET_LOSS_PERIOD_MS // 2
+        is_lasting = self._gap_times[-1] - self._lossy_since >= _PACKET_LOSS_PERIOD_MS
         return is_lasting and now - self._gap_times[0] < _PACKET_LOSS_PERIOD_MS
 
     def is_reachable(self, now: int) -> bool:

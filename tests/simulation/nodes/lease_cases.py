@@ -10,12 +10,14 @@ import gc
 import sys
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Final
 
 import orjson
 
+from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from tests.simulation.nodes.__main__ import TMPFS_DIR
 from tests.simulation.nodes.keepalived import start_keepalived
 from tests.simulation.nodes.simulation import Scenario, Simulation
@@ -35,7 +37,7 @@ class Pair:
         for node in self.network.nodes:
             node.start()
         self.wait(0.5)
-        self.keepalived = start_keepalived(self.network, 0.15)
+        self.keepalived = {} if self.scenario.is_anycast else start_keepalived(self.network, 0.15)
         self.wait(0.5)
 
     def wait(self, seconds: float) -> None:
@@ -242,6 +244,22 @@ def maintenance_of_the_last_node(pair: Pair) -> None:
     pair.expect(pair.second, 2)
 
 
+def anycast_router(pair: Pair) -> None:
+    """A node that reaches only its peer times nothing out. A router that stops responding to probes changes nothing."""
+
+    def expect_cut_off(*nodes: SimulatedNode) -> None:
+        pair.wait(6)
+        states = {node: node.tables.cluster_state.peer_sync_state() for node in pair.network.nodes}
+        assert [x for x in states if states[x] == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC] == [*nodes], states.values()
+
+    pair.network.set_links(pair.first, 0, 0, is_public_only=True)
+    expect_cut_off(*[pair.first] * bool(pair.scenario.router_probes))
+    pair.network.set_links(pair.first, 1, 1)
+    expect_cut_off()
+    pair.silence_voters()
+    expect_cut_off()
+
+
 CASES: Final[dict[str, Callable[[Pair], None]]] = {
     case.__name__: case
     for case in (
@@ -249,13 +267,13 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
-        *(lossy_link, maintenance, maintenance_of_the_last_node),
+        *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
     )
 }
 
 
 def _run(name: str, scenario: Scenario, machine: Machine, directory: Path, is_tracing: bool) -> list[str]:
-    simulation = Simulation(scenario, machine, directory, is_tracing)
+    simulation = Simulation(replace(scenario, is_anycast=name.startswith("anycast")), machine, directory, is_tracing)
     try:
         CASES[name](Pair(simulation))
         problems = [error for node in simulation.network.nodes for error in node.errors]
