@@ -37,7 +37,7 @@ def find_report_problems(own_id: int, reports: Mapping[int, NodeReport]) -> Iter
         nodes = "nodes {} and {}".format(*sorted((own_id, node)))
         names = {name for name, _ in own.fingerprints.items() ^ report.fingerprints.items()}
         if POLICY in names and own.python == report.python:
-            yield f"the policy differs between {nodes}: copy it and run `sipherd reload`"
+            yield f"the policy differs between {nodes}: run `sipherd cluster apply` on the node that has the right one"
         for name in sorted(names - {POLICY})[:_MAX_LISTED_SETTINGS]:
             yield f"{name} differs between {nodes}"
 

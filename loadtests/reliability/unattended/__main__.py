@@ -99,7 +99,11 @@ def _place_calls(network: UserAgentEventLoop, pair: MachinePair, steps: Steps, a
     with ThreadPoolExecutor(1) as thread:
         life = thread.submit(_run_steps, [("calm", partial(time.sleep, _FIRST_CALLS_S)), *steps], pair.wait_until_ready)
         place_call()
-        network.run_until(life.done)
+        try:
+            network.run_until(life.done)
+        finally:
+            if not life.done():  # interrupted; without machines, the current step fails and the thread ends
+                pair.close()
     if not life.result():
         network.run_until(is_finished, _CALL_DRAIN_TIMEOUT_S)
     return life.result()
