@@ -166,7 +166,7 @@ def main() -> int:
     parser = build_option_parser(
         __doc__,
         events=("all", "the events, in order"),
-        upgrades=(20, "the number of upgrades, of both machines in turn"),
+        upgrades=(20, "the number of upgrades, of both machines together"),
         rate=(1.0, "calls per second"),
         image=(Path("/var/tmp/sipherd-machines/image"), "the directory of the machines' Debian"),
         seed=1,

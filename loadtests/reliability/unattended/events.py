@@ -7,6 +7,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
@@ -137,14 +138,19 @@ class PairEvents:
         standby.run("systemctl enable --now sipherd-health")
 
     def upgrade(self, count: int) -> None:
-        """Upgrade the machines in turn, at random moments of the watchdog's interval."""
+        """Upgrade each machine `count` / 2 times, independently and at random moments of the watchdog's interval."""
         machines = [self._pair.active, self._pair.standby]
         query = "systemctl show --property=MainPID,NRestarts sipherd keepalived rtpengine-daemon"
         before = [machine.run(query) for machine in machines]
-        with self._pair.expect_no_failover():
-            for number in range(count):
-                time.sleep(self._random.uniform(0, _WATCHDOG_S / 2))
-                self._install_next_revision(machines[number % 2])
+        delays = [self._random.uniform(0, _WATCHDOG_S / 2) for _ in range(count)]
+
+        def upgrade_repeatedly(index: int) -> None:
+            for delay_s in delays[index::2]:
+                time.sleep(delay_s)
+                self._install_next_revision(machines[index])
+
+        with self._pair.expect_no_failover(), ThreadPoolExecutor() as pool:
+            list(pool.map(upgrade_repeatedly, (0, 1)))
             time.sleep(_WATCHDOG_S)
         expect([machine.run(query) for machine in machines] == before, "an upgrade has restarted a service")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import threading
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -12,7 +13,7 @@ class Package:
     """A Debian package of sipherd, unpacked into `directory`."""
 
     def __init__(self, file: Path, directory: Path) -> None:
-        self.file, self._directory = file.resolve(), directory
+        self.file, self._directory, self._lock = file.resolve(), directory, threading.Lock()
         subprocess.run(["dpkg-deb", "--raw-extract", file, directory], check=True)
         self._version = subprocess.check_output(["dpkg-deb", "--field", file, "Version"], text=True).strip()
 
@@ -23,11 +24,12 @@ class Package:
 
     def build_next_revision(self, target: Path) -> None:
         """Write the same package with a higher revision than any before, which installs into a new directory."""
-        upstream, _, revision = self._version.rpartition("-")
-        self._version = f"{upstream}-{int(revision) + 1}"
-        for file in (self._directory / "DEBIAN").iterdir():
-            file.write_text(file.read_text().replace(f"-{revision}", f"-{int(revision) + 1}"))
-        subprocess.run(["dpkg-deb", "-Znone", "--build", self._directory, target], check=True, capture_output=True)
+        with self._lock:
+            upstream, _, revision = self._version.rpartition("-")
+            self._version = f"{upstream}-{int(revision) + 1}"
+            for file in (self._directory / "DEBIAN").iterdir():
+                file.write_text(file.read_text().replace(f"-{revision}", f"-{int(revision) + 1}"))
+            subprocess.run(["dpkg-deb", "-Znone", "--build", self._directory, target], check=True, capture_output=True)
 
 
 def find_commands(page: str, heading: str) -> list[str]:
