@@ -16,7 +16,7 @@ from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
 from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.view import DialogView, Party
-from proxy.features.media.quality import decode_quality_stats
+from proxy.features.media.quality import CallQualityStatsDict, decode_quality_stats
 from proxy.limits import counters
 from proxy.sip.message import Message
 
@@ -141,14 +141,40 @@ def put_move_result(call: Dialog, relay_name: str, now_ms: int) -> bool:
         call.media_node = b"%d" % call.store.rules.node_id
     elif not seconds:
         return True
-    total = stats["seconds_without_relay"] = round(stats.get("seconds_without_relay", 0) + seconds, 3)
+    stats["seconds_without_relay"] = round(stats.get("seconds_without_relay", 0) + seconds, 3)
     if move.ends_call:
         stats["lost"] = True
         _move_end_back(call, now_ms - move.ms_without_relay(call, now_ms))
-    moves = [f"media moved to {entry['to']}" for entry in stats.get("moves", ())]
-    call.media_summary = ", ".join([f"{total:.1f} s without a media relay"] * (total > 0) + moves).encode()
-    call.media_stats = orjson.dumps(stats)
+    _put_stats(call, stats)
     return True
+
+
+def put_interruption(call: Dialog, duration_ms: int) -> bool:
+    """Add the silence to a call's CDR that a half-finished move has caused although the old relay may have worked."""
+    stats = decode_quality_stats(call.media_stats)
+    stats["seconds_interrupted"] = round(stats.get("seconds_interrupted", 0) + duration_ms / 1_000, 3)
+    _put_stats(call, stats)
+    return call.is_live
+
+
+def put_missing_audio(call: Dialog, roles: list[str]) -> bool:
+    """Mark a call's last move in its CDR, because the new relay gets no audio from the "caller" or the "callee"."""
+    stats = decode_quality_stats(call.media_stats)
+    for move in stats.get("moves", [])[-1:]:
+        move["no_audio_from"] = roles
+    _put_stats(call, stats)
+    return call.is_live
+
+
+def _put_stats(call: Dialog, stats: CallQualityStatsDict) -> None:
+    """Store a call's media statistics, and their summary for the history."""
+    total, interrupted = stats.get("seconds_without_relay", 0), stats.get("seconds_interrupted")
+    parts = [f"{total:.1f} s without a media relay"] if total else []
+    parts += [] if interrupted is None else [f"{interrupted:.1f} s interrupted by an unfinished move"]
+    for move in stats.get("moves", ()):
+        parts.append(f"media moved to {move['to']}")
+        parts += [f"then no audio from the {role}" for role in move.get("no_audio_from", ())]
+    call.media_summary, call.media_stats = ", ".join(parts).encode(), orjson.dumps(stats)
 
 
 def _move_end_back(call: Dialog, end_ms: int) -> None:

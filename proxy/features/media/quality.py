@@ -69,6 +69,14 @@ def _read_party(party: Any, reports: Any) -> tuple[CallQualityStatsDict, int]:
     return stats, last_audio_at
 
 
+def count_packets_from(ng_response: Any, tag: bytes) -> int | None:
+    """Return how many RTP packets a relay has accepted from the party with `tag`; None if its response does not say."""
+    try:
+        return int(_read_party(ng_response[b"tags"][tag], None)[0]["packets"])
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return None
+
+
 def lacks_audio(stats: CallQualityStatsDict) -> bool:
     """Return True if a party sent no RTP, or none towards the end of the call."""
     return bool([sent for sent in stats.values() if not sent["packets"] or "idle_seconds" in sent])

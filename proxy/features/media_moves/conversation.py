@@ -10,7 +10,7 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
 from proxy.features.media.move_state import SESSION_LOST, MediaMove, load_move
-from proxy.features.media.session import MediaSession, decode_media_session
+from proxy.features.media.session import MediaSession, PartySdp, decode_media_session
 
 _read_session = lru_cache(maxsize=8)(decode_media_session)  # one step reads a session many times
 
@@ -94,11 +94,26 @@ class Conversation:
 
     def negotiated_sdps(self, party: Party) -> tuple[bytes, bytes]:
         """Return the answer and the offer that a party last exchanged with a relay before the move."""
+        session, tag, peer_tag = self._find_original_session(party)
+        return session.exchanged_sdps(tag, peer_tag)
+
+    def sdp_before_move(self, party: Party) -> bytes:
+        """Return the last SDP that a party got from a relay before any pending move; empty if none is stored."""
+        session, _, peer_tag = self._find_original_session(party)
+        return session.sdp_by_tag.get(peer_tag, PartySdp()).rewritten_sdp
+
+    def find_nearest_session(self, party: Party) -> tuple[Dialog, MediaSession, bytes]:
+        """Return the call and the session to which a party sends its media, and its tag there. There must be one."""
+        call, session = min(self.sessions, key=lambda item: item[0] is not party.dialog)
+        return call, session, self._tag_in(call, party)
+
+    def _find_original_session(self, party: Party) -> tuple[MediaSession, bytes, bytes]:
+        """Return a party's nearest session as it was before the move, with its own and its peer's tag there."""
         peer = next(each for each in self.parties if each.reference != party.reference)
         for call, session in sorted(self.sessions, key=lambda item: item[0] is not party.dialog):
             original = _read_session(call.media_before_move) if call.media_before_move else session
-            return original.exchanged_sdps(self._tag_in(call, party), self._tag_in(call, peer))
-        return b"", b""
+            return original, self._tag_in(call, party), self._tag_in(call, peer)
+        return MediaSession(), b"", b""
 
     def _tag_in(self, call: Dialog, party: Party) -> bytes:
         """Return the tag that stands for a party in a call. In the bridged call, that is the tag of the link."""

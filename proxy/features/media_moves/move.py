@@ -25,14 +25,17 @@ from proxy.features.media.move_state import (
     MediaMove,
     MoveState,
     mark_early_move,
+    put_interruption,
 )
 from proxy.features.media.relays import NgResponse
 from proxy.features.media.sdp_origin import store_media_relay_sdp_origins
+from proxy.features.media_moves.audio_check import AudioCheck
 from proxy.features.media_moves.conversation import Conversation, leading_key
 from proxy.features.media_moves.offer import MoveOffer
 from proxy.features.media_moves.relay_choice import cause_to_move, choose_relay, is_on_peer_loopback
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
 from proxy.features.uac.change import Change, Outcome, Result, Urgency
+from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.features.uac.glare import MAX_GLARE_RETRIES
 from proxy.features.uac.leg import Legs
 from proxy.limits.counters import CALLS_ENDED_WITHOUT_MEDIA, MEDIA_MOVE_FAILURES, MEDIA_MOVES_STARTED
@@ -46,6 +49,7 @@ _RECONNECT_INTERVAL_MS: Final = 5_000  # between re-INVITEs that need a new conn
 _PENDING_OFFER_WAIT_MS: Final = 2_000  # then the parties decide whether there is glare
 _REINVITE_TIMEOUT_MS: Final = 35_000
 _RETRY_DELAYS_MS: Final = (1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)  # the last one is repeated
+_SECOND_PARTY_WAIT_S: Final = 1.0  # then the first one returns to an old relay that may still work
 _MAX_OFFERS: Final = 4  # per attempt, if the parties keep changing their answers
 
 
@@ -62,6 +66,8 @@ class MoveRun:
         self._query_at_ms = self._reconnect_at_ms = self._busy_until_ms = 0
         self._has_turn = False
         self._offers: list[MoveOffer] = []  # those accepted in this attempt
+        self._split_since_ms = 0  # since when only one party has been on the new session; 0 if that is over
+        self._has_returned_early = False  # the first party is back on the old session while the second is slow
 
     def _reload(self) -> bool:
         """Read the calls again. Finish and return False if they have ended, or another process has changed the move."""
@@ -242,6 +248,7 @@ class MoveRun:
     def _start_attempt(self) -> None:
         """Re-INVITE first the party that is most likely to fail, or whose answer changes most."""
         conversation, self._offers = self.conversation, []
+        self._split_since_ms, self._has_returned_early = 0, False
         self._has_turn, self._busy_until_ms = False, 0
         self._reconnect_at_ms = self._worker.wall_ms + _RECONNECT_INTERVAL_MS
         for call in conversation.calls:
@@ -314,7 +321,14 @@ class MoveRun:
             self._on_offer_failed(index, offer, result)
             return
         self._offers.append(offer)
-        if len(self._offers) == 1 or (len(self._offers) < _MAX_OFFERS and offer.outdates(self._offers[-2])):
+        self._split_since_ms = 0
+        if len(self._offers) == 1 and self._move.state != MoveState.BOTH_MOVED and self._may_old_session_work():
+            self._split_since_ms = self._worker.wall_ms
+            callback = OneShotCallback(partial(self._return_early, index, offer))
+            self._worker.transaction_layer.timers.start(self._worker.now, _SECOND_PARTY_WAIT_S, callback, 0)
+        needs_offer = len(self._offers) == 1 or self._has_returned_early
+        if needs_offer or (len(self._offers) < _MAX_OFFERS and offer.outdates(self._offers[-2])):
+            self._has_returned_early = False
             self._send_offer(1 - index, self._on_offer_done)
             return
         relay_name = next((session.relay_name for _, session in self.conversation.sessions), "")
@@ -322,7 +336,34 @@ class MoveRun:
             self._media.complete_move(call, relay_name)
             for observer in self._legs.client.observers:
                 observer.on_media_moved(call)
+        AudioCheck(self._media, self.key)
         self._scheduler.finish(self)
+
+    def _may_old_session_work(self) -> bool:
+        is_on_failed_node = self._media.relay_client.liveness.is_on_failed_node
+        return self._move.cause != SESSION_LOST and not is_on_failed_node(self._move.source.decode("utf-8", "replace"))
+
+    def _return_early(self, index: int, offer: MoveOffer) -> None:
+        """Take the first party back to the old relay while the second one is slow. The new session stays for that."""
+        is_split = self._split_since_ms and self._offers == [offer] and self._move.reinviting_until_ms
+        if not is_split or offer.has_conversation_changed(True):
+            return
+        call = self._legs.client.load_owned_dialog(self.key)
+        conversation = None if call is None else Conversation(self._legs.tracker, call)
+        if conversation is None or conversation.move != self._move or len(conversation.parties) != 2:
+            return
+        party, sender = conversation.parties[index], conversation.parties[1 - index]
+        if sdp := conversation.sdp_before_move(party):
+            self._has_returned_early = True
+            path = MoveOffer(self._worker, sender, False, conversation.negotiated_sdps(party))
+            change = Change(sdp, partial(self._note_interruption, self._split_since_ms), path)
+            change.urgency, change.waits_out_glare, self._split_since_ms = Urgency.RESTORES_AUDIO, False, 0
+            self._legs.leg(party.reference).modify(change)
+
+    def _note_interruption(self, since_ms: int, result: Result) -> None:
+        for key in [call.key for call in self.conversation.calls] if since_ms else ():
+            if (call := self._legs.tracker.get_dialog(key)) is not None:
+                call.update_or_retry(put_interruption, self._worker.wall_ms - since_ms)
 
     def _on_offer_failed(self, index: int, offer: MoveOffer, result: Result) -> None:
         """Plan the next attempt. Meanwhile both parties use the old sessions, if those may still work."""
@@ -336,7 +377,7 @@ class MoveRun:
         move.failures += delay_ms > 0
         move.failed_party, move.retry_at_ms = index + 1, self._worker.wall_ms + delay_ms
         sessions = self.conversation.sessions
-        should_return = not is_temporary and move.cause != SESSION_LOST and move.state == MoveState.of_only(1 - index)
+        should_return = move.cause != SESSION_LOST and move.state == MoveState.of_only(1 - index)
         can_return = all(session.previous_relay and call.media_before_move for call, session in sessions)
         if not can_return or (move.state != MoveState.NOT_STARTED and not should_return):
             offer.undo(party)
@@ -345,7 +386,9 @@ class MoveRun:
         for call, session in sessions:
             self._media.discard_session(call, session)
         if should_return:
-            self._send_offer(1 - index, self._on_returned, _restore_session, move.cause == BY_COMMAND)
+            on_returned = partial(self._on_returned, not is_temporary, self._split_since_ms)
+            self._split_since_ms = 0
+            self._send_offer(1 - index, on_returned, _restore_session, move.cause == BY_COMMAND)
         else:
             self._end_attempt(not is_temporary, _restore_session)
 
@@ -357,10 +400,13 @@ class MoveRun:
             reason, epoch = EndReason.REINVITE_PING_TIMEOUT, call.sharing_tag_epoch()
             self._legs.client.on_ping_status(party.reference, reason, epoch, status)
 
-    def _on_returned(self, index: int, state_before: int, offer: MoveOffer, result: Result) -> None:
+    def _on_returned(
+        self, may_give_up: bool, split_since_ms: int, index: int, state_before: int, offer: MoveOffer, result: Result
+    ) -> None:
         has_returned = result.outcome is Outcome.ACCEPTED
         self._move.state = MoveState.NOT_STARTED if has_returned else state_before
-        self._end_attempt(has_returned)
+        self._end_attempt(has_returned and may_give_up)
+        self._note_interruption(split_since_ms, result)
 
     def _end_attempt(self, may_give_up: bool, change: Callable[[Dialog], None] | None = None) -> None:
         self._move.reinviting_until_ms = 0

@@ -171,7 +171,7 @@ class Endpoint:
         elif request.method == "UPDATE":
             call.respond(self.update_status or self.reinvite_status, "UPDATE")
         elif request.method != "ACK":
-            call.is_ended |= request.method in ("BYE", "CANCEL")
+            call.is_ended |= request.method == "BYE" or (request.method == "CANCEL" and not request.to_tag)
             call.respond(200, request.method)
             if request.method == "CANCEL":
                 call.respond(487)

@@ -1,6 +1,7 @@
 """Moves to another media relay that meet an obstacle. test_endpoint_matrix.py moves each kind of call without one."""
 
 import shutil
+import socket
 from functools import partial
 from itertools import count
 
@@ -77,6 +78,34 @@ def test_move_costs_two_reinvites_and_is_marked(office, reason):
     assert (move["seconds"] == 0) == (reason == "command")
     (ended,) = office.ended_calls.values()
     assert f"media moved to {move['to']}".encode() in build_call_history_entry(ended.record()).details
+
+
+def send_rtp(call):
+    """Send a few packets to where the call's last SDP says."""
+    (stream,) = streams_of(call.remote)
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.bind((call.endpoint.host, call.port))
+        for number in range(3):
+            sock.sendto(b"\x80\x08\0%c" % number + bytes(168), (stream.address, stream.port))
+
+
+@pytest.mark.parametrize(
+    ("habit", "invites", "silent"),
+    [("sends", 2, None), ("is held", 3, None), ("latches", 3, None), ("stays silent", 3, ["callee"])],
+)
+def test_moved_call_is_checked_for_audio(office, habit, invites, silent):
+    alice, bob = connect(office, kinds=("rtp", "rtp"))
+    habit == "is held" and alice.hold()
+    office.start_move("restart"), office.wait(1)
+    for _ in range(7):
+        send_rtp(alice)
+        if habit == "sends" or (habit == "latches" and count_invites(bob) == 3):
+            send_rtp(bob)
+        office.wait(1)
+    assert count_invites(bob) == invites
+    assert finish(office, alice)["media"]["moves"][0].get("no_audio_from") == silent
+    (ended,) = office.ended_calls.values()
+    assert (b"no audio from the callee" in build_call_history_entry(ended.record()).details) == bool(silent)
 
 
 @each_reason
@@ -276,6 +305,23 @@ def test_rejected_move_leaves_a_working_call_alone(office, reason, party):
     office.assert_connected(*calls)
     office.unreachable_relays.clear(), office.wait(3)
     assert "seconds_without_relay" not in finish(office, calls[0])["media"]
+
+
+@pytest.mark.parametrize("reason", ["cut link", "command"])
+@pytest.mark.parametrize(("status", "after_s"), [(200, 5), (488, 5), (500, 0), (491, 0), (100, 0)])
+def test_second_party_that_is_slow_or_busy_leaves_the_audio_working(office, reason, status, after_s):
+    office.expected_warnings.add("cannot move media")
+    second, first = calls = connect(office)
+    second.endpoint.reinvite_status = 100 if after_s else status
+    office.start_move(reason), office.wait(2 if reason == "command" else 3)
+    assert count_invites(first) >= 3
+    office.assert_connected(*calls)
+    if after_s:
+        office.wait(after_s), second.respond(status)
+    for _ in range(10):
+        office.wait(4), office.assert_connected(*calls)
+    media = finish(office, first)["media"]
+    assert (media["seconds_interrupted"] <= 1.5, len(media.get("moves", ()))) == (True, status == 200)
 
 
 @each_party
