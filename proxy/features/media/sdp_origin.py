@@ -109,6 +109,21 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
     return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
 
 
+def continue_origin_of(previous_sdp: bytes, sdp: bytes) -> bytes:
+    """Return a relay's SDP with the o= line that follows `previous_sdp`, if its own does not.
+
+    A relay starts another o= line when it has lost the session, which the server may not know yet.
+    """
+    last, origin = _parse_origin(previous_sdp), _parse_origin(sdp)
+    if last is None or origin is None:
+        return sdp
+    following = last._replace(version=last.version + (last.sdp_hash != origin.sdp_hash))
+    is_same_session = (last.username_and_session_id, last.address) == (origin.username_and_session_id, origin.address)
+    if is_same_session and origin.version >= following.version:
+        return sdp
+    return _ORIGIN_LINE_PATTERN.sub(lambda _: following.line(), sdp, count=1)
+
+
 def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None:
     """Have a party's o= lines rewritten even after the transfer state of its call has been removed."""
 

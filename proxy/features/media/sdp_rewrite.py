@@ -37,6 +37,7 @@ from proxy.features.media.move_state import (
     request_move,
 )
 from proxy.features.media.relays import NgResponse, ignore_response, is_unknown_session
+from proxy.features.media.sdp_origin import continue_origin_of
 from proxy.features.media.session import MediaSession, PartySdp, decode_media_session, sender_receiver_tags
 from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import SDPS_FAILED_ON_ALL_MEDIA_RELAYS
@@ -277,6 +278,9 @@ class PendingSdpRewrite:
                 rewritten_sdp = self.receiver.finish_sdp(
                     session, rewritten_sdp, session.carries_sdp_answer(self.message)
                 )
+                previous = session.sdp_by_tag.get(self.receiver.sender_tag)
+                if previous is not None and previous.rewritten_sdp and current_dialog.answered_ms:
+                    rewritten_sdp = continue_origin_of(previous.rewritten_sdp, rewritten_sdp)
                 if not self._store_result(session, ng_response, rewritten_sdp):
                     return
             elif self._retry_or_fail_over(session, ng_response):

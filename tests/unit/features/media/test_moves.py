@@ -21,7 +21,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from proxy.sip.patching import build_cancel
 from tests.support.media.endpoint import SDP_TYPE
-from tests.support.media.offer_answer import streams_of
+from tests.support.media.offer_answer import origin_violations, streams_of
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from tests.support.sizes import IS_FULL_SIZE
 from workers.settings.storage import DialogSettings
@@ -244,6 +244,18 @@ def test_glare(office, reason, party, retries_itself):
     call.respond(491), retries_itself and call.hold(False), office.wait(5)
     office.assert_connected(*calls)
     assert len(finish(office, call)["media"]["moves"]) == 1
+
+
+@each_party
+def test_party_that_renegotiates_before_a_loss_is_noticed_keeps_its_origin(office, party):
+    calls = connect(office, kinds=("rtp", "rtp"))
+    for number in range(3):
+        before = [call.remote for call in calls]
+        number == 1 and office.restart_relay()
+        calls[party].hold(number != 1)
+        assert not [
+            text for old, call in zip(before, calls, strict=True) for text in origin_violations(old, call.remote)
+        ]
 
 
 @pytest.mark.parametrize("event", ["move", "transfer"])
