@@ -7,6 +7,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from workers.system.kernel_addresses import (
@@ -17,6 +18,7 @@ from workers.system.kernel_addresses import (
     RECEIVE_BUFFER_BYTES,
     IpAddress,
     parse_netlink_attributes,
+    read_local_addresses,
 )
 
 # linux/netlink.h, linux/rtnetlink.h, linux/neighbour.h
@@ -30,6 +32,7 @@ NUD_RESOLVED: Final = NUD_REACHABLE | NUD_STALE | NUD_DELAY | NUD_PROBE  # but n
 _NLMSGHDR: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, port
 _RTMSG: Final = struct.Struct("=BBBBBBBBI")  # family, destination prefix, source prefix, ...
 _NDMSG: Final = struct.Struct("=BxxxiHBB")  # family, interface, state, flags, type
+_LOOPBACK_INTERFACE_INDEX: Final = 1
 
 
 class KernelRoute(NamedTuple):
@@ -48,6 +51,15 @@ def query_kernel_route(destination: IpAddress, source: IpAddress | None = None) 
         return parse_netlink_route(_exchange(_RTM_GETROUTE, 0, body))
     except OSError:
         return KernelRoute()
+
+
+def is_local_by_route(address: IpAddress) -> bool:
+    """Return True if this machine takes packets for an address that no interface has, as after `ip route add local`."""
+    with suppress(OSError):
+        was_assigned = read_local_addresses().has_address(address)
+        is_local = query_kernel_route(address).interface_index == _LOOPBACK_INTERFACE_INDEX
+        return is_local and not (was_assigned or read_local_addresses().has_address(address))
+    return False
 
 
 def parse_netlink_route(response: bytes) -> KernelRoute:

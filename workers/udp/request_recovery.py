@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from functools import partial
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import SIP_PORT
@@ -21,6 +22,7 @@ from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
+from workers.system.kernel_routes import is_local_by_route
 from workers.udp.lease_fence import LeaseFence
 
 if TYPE_CHECKING:
@@ -70,7 +72,11 @@ class RequestRecoveryAfterCrash:
         watcher, worker = self.virtual_ip_watcher, self.proxy_core.worker
         if watcher is None or not watcher.virtual_ips_by_sharing_tag:
             return None
-        tag_by_host = {host: tag for tag, host in watcher.virtual_ips_by_sharing_tag.items()}
+        tag_by_host = {  # an address that is never assigned gets no lease, and would stay closed
+            host: tag
+            for tag, host in watcher.virtual_ips_by_sharing_tag.items()
+            if not is_local_by_route(ip_address(host.decode().strip("[]")))
+        }
         hosts = {number: address.host for number, address in enumerate(worker.server_identity.listeners)}
         tag_by_listener = {number: tag_by_host[host] for number, host in hosts.items() if host in tag_by_host}
         return LeaseFence(watcher.cluster, tag_by_listener, worker.counters, watcher.poll)

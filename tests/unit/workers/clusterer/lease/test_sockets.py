@@ -13,6 +13,7 @@ from loadtests.nodes.servers import wait_until
 from workers.clusterer.lease.router_watch import find_route_to_phones
 from workers.clusterer.lease.sockets import ArpProbe, OptionsProbe, TcpProbe
 from workers.system.clocks import monotonic_ms
+from workers.system.kernel_routes import is_local_by_route
 
 ROUTER, VIRTUAL_IP = ip_address(PHONES_IP), ip_address("10.77.0.10")
 
@@ -71,3 +72,17 @@ def test_router_is_that_of_the_virtual_ips_network(network):
         network.run_ip_command(1, *command.split())
     assert find_route_to_phones(VIRTUAL_IP).router == ROUTER
     assert find_route_to_phones(ip_address("10.88.0.9")).router == ip_address("10.88.0.1")
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("link set lo up", False),
+        ("addr add {} dev eth0", False),
+        ("addr add {} dev lo", False),
+        ("route add local {} dev eth0", True),
+    ],
+)
+def test_only_an_address_with_a_local_route_is_served_without_a_lease(network, command, expected):
+    network.run_ip_command(1, *command.format(VIRTUAL_IP).split())
+    assert is_local_by_route(VIRTUAL_IP) == expected
