@@ -292,6 +292,7 @@ PARAMETERS = {
     "rl_set_pid": "0.1 0.1 0.1",
     "pike_rm": "192.0.2.1",
     "streams_close": "1f",
+    "cluster_maintenance": "0",
     "clusterer_set_status": "1 0",
     "clusterer_set_cap_status": "1 dialog-dlg-repl 1",
     "clusterer_shtag_set_active": "vip",
@@ -339,6 +340,8 @@ PANEL_COMMANDS = (
 EXPECTED_ERRORS = {
     "auth_show": "User not cached",
     "b2b_terminate_call": "B2B session not found",
+    "cluster_hand_over": "No sharing tag has a virtual IP",
+    "cluster_maintenance": "No sharing tag has a virtual IP",
     "clusterer_reload": "The nodes are defined in the configuration file",
     "dlg_cluster_sync": "No other node can be reached",
     "dp_translate": "No translation",
