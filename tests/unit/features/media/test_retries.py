@@ -72,7 +72,7 @@ def test_offer_leaves_only_once_its_session_is_stored(tmp_path, is_locked_for_s)
     stripe = table.hash_key(dialog_key(first.call_id, first.from_tag)) & table.lock_stripe_mask
     table.lock_stripe(stripe)
     call.relay.respond()
-    for step in range(20):
+    for step in range(21):  # a lock that stays held crashes a later test, once its table is unmapped
         if step * 0.25 == is_locked_for_s:
             assert call.bob.last("INVITE") is first
             table.arena.unlock(table.stripe_lock_offset(stripe))
