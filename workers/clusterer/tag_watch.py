@@ -95,8 +95,7 @@ class SharingTagManager:
         """Run the leases. Return True if a tag or the right to a virtual IP has changed."""
         assert self.lease_keeper is not None
         has_changed = self.lease_keeper.tick(now, wall_time, self._local_virtual_ips)
-        if has_changed:
-            self.publish_tag_states()
+        has_changed |= self.publish_tag_states()  # a peer's heartbeat may have changed one too
         self.lease_keeper.publish_deadline(now)  # last, because it lets paused processes go on
         return has_changed
 

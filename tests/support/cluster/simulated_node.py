@@ -123,6 +123,7 @@ class SimulatedNode:
         self.workers = WORKERS[: settings["workers"]["udp"]]
         self.helpers = [TIMEKEEPER, CLUSTERER]  # without STORAGE, every user exists
         self.idle_s = IDLE_S
+        self._worker_ran_at: dict[str, float] = {}
         self.paused_until = 0.0  # no process runs before this time of the scheduler
         self.connect_s = 0.0  # from a start until the peers have connected
         self.http_requests: list[bytes] = []
@@ -410,8 +411,9 @@ class SimulatedNode:
 
     def _run_worker(self, role: str, worker: UdpWorker) -> float:
         """Run one iteration of a worker, and return how long it may sleep."""
-        if self._machine.scheduler.now > self.paused_until + 2 * WAKE_UP_S:
+        if self._worker_ran_at.get(role, inf) >= self.paused_until:
             worker.loop.last_iteration_at = self._machine.monotonic()  # the long idle sleep is no stall
+        self._worker_ran_at[role] = self._machine.scheduler.now
         try:
             has_more = worker.loop.run_iteration()
         except Crash:
