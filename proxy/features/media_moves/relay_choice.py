@@ -21,17 +21,17 @@ def cause_to_move(call: Dialog, relay_name: str, response: NgResponse | None) ->
     """Return why a call must move, given its relay's response to a query; empty if the relay has the session."""
     if response is None:
         return RELAY_UNREACHABLE
-    if is_loopback_relay(relay_name) and _is_from_before_the_answer(load_media_session(call), response):
-        return NODE_FAILOVER
     if not is_unknown_session(response):
-        return b""
+        return NODE_FAILOVER if is_loopback_relay(relay_name) and _is_from_before_the_answer(call, response) else b""
     return NODE_FAILOVER if is_on_peer_loopback(call, relay_name) else SESSION_LOST
 
 
-def _is_from_before_the_answer(session: MediaSession, response: NgResponse) -> bool:
+def _is_from_before_the_answer(call: Dialog, response: NgResponse) -> bool:
     """Return True if a relay has only a leftover of the call, which a peer has since completed on its own relay."""
-    tags = response.get(b"tags")
-    return bool(tags and session.answerer_tag) and session.tag_at_relay(session.answerer_tag) not in response[b"tags"]
+    if not (tags := response.get(b"tags")):
+        return False
+    session = load_media_session(call)
+    return bool(session.answerer_tag) and session.tag_at_relay(session.answerer_tag) not in tags
 
 
 def is_on_peer_loopback(call: Dialog, relay_name: str) -> bool:

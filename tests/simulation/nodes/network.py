@@ -50,6 +50,7 @@ class Network:
         self.address_changes: list[float] = []
         self.overlaps: list[float] = []  # when a node sent a message while its peer was active
         self.checkers: dict[UserAgent, tuple[DialogChecker, OfferAnswerChecker]] = {}
+        self._ended_sessions: set[tuple[UserAgent, bytes]] = set()
         self.visits: dict[Call, list[tuple[float, int]]] = defaultdict(list)  # time and node, or 0 if it was lost
         self.lines: list[tuple[Call | None, str, bytes]] | None = [] if is_tracing else None
         self._rtp_sockets: dict[Address, RtpSocket] = {}
@@ -133,8 +134,14 @@ class Network:
             self.checkers[agent] = DialogChecker(), OfferAnswerChecker()
 
     def _check(self, agent: UserAgent, data: bytes, is_sent: bool) -> None:
-        for checker in self.checkers.get(agent, ()):
-            checker.observe(parse(data), is_sent)
+        if agent not in self.checkers:
+            return
+        (dialog_checker, sdp_checker), message = self.checkers[agent], parse(data)
+        dialog_checker.observe(message, is_sent)
+        if message.method == "BYE":  # it ends the session (RFC 3261 §15), so a late retransmission's SDP means nothing
+            self._ended_sessions.add((agent, message.call_id))
+        if (agent, message.call_id) not in self._ended_sessions:
+            sdp_checker.observe(message, is_sent)
 
     def _record_datagram(self, node: SimulatedNode, agent: UserAgent, verb: str, data: bytes, arrives: bool) -> None:
         call = self.traffic.find_call_of_message(agent, data)
