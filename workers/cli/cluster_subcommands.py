@@ -19,7 +19,9 @@ register_subcommand = partial(add_subcommand, CLUSTER_SUBCOMMANDS)
     declare_argument("--undo", action="store_true", help="return to the version before the last apply"),
     declare_argument("--restart", action="store_true", help="restart node by node, if a setting needs that"),
     declare_argument("--skip-unreachable", action="store_true", help="go on without the nodes that ssh cannot reach"),
-    declare_argument("--force", action="store_true", help="apply these files although this node has missed a change"),
+    declare_argument(
+        "--force", action="store_true", help="go on although this node has missed a change, or has a new key"
+    ),
     declare_argument("--ssh", default="ssh", metavar="COMMAND", help='ssh with its options, such as "ssh -l anna"'),
     declare_argument("--sudo", action="store_true", help="run sipherd with sudo on the other nodes"),
     CONFIG_ARGUMENT,

@@ -94,10 +94,13 @@ class ApplyRun:
             raise StepFailed(node, response)
         return response
 
-    def run(self, files: dict[str, bytes]) -> None:
-        """Put `files` into effect on all nodes, or the previous version for `--undo`. Raise SipherdError on failure."""
+    def run(self, files: dict[str, bytes], key_name: str = "") -> None:
+        """Put `files` into effect on all nodes, or the previous version for `--undo`. Raise SipherdError on failure.
+
+        `key_name` is that of the cluster's key among the files.
+        """
         try:
-            self._prepare(files)
+            self._prepare(files, key_name)
         except SipherdError as error:
             raise SipherdError(f"{str(error).removesuffix('.')}.\nNothing has changed") from None
         if self._options.dry_run:
@@ -119,7 +122,7 @@ class ApplyRun:
 
     # -- before any change -------------------------------------------------------------------------
 
-    def _prepare(self, files: dict[str, bytes]) -> None:
+    def _prepare(self, files: dict[str, bytes], key_name: str) -> None:
         self._own.state = self._step(self._own, Request(step="describe", names=[*files]))
         self._files = self._own.state.record.previous if self._options.undo else files
         if not self._files:
@@ -130,6 +133,11 @@ class ApplyRun:
         if differing and not self._options.undo:
             self._previous = select_needed(differing[0].state.files, self._files)
         for node in differing:
+            if key_name in list_changed(node.state.files, self._files) and not self._options.force:
+                raise SipherdError(
+                    f"{key_name} differs on node {node.number}, and nodes with different keys cannot replicate: "
+                    "add --force, and then restart all nodes"
+                )
             if self._own.number in node.state.record.skipped_nodes and not self._options.force:
                 raise SipherdError(
                     f"this node has missed a change, which this would revert: run the command on node {node.number}, "
@@ -236,13 +244,14 @@ def apply_to_cluster(options: ApplyOptions, say: Callable[[str], None]) -> None:
     if not peers:
         raise SipherdError("[cluster] peers lists no other node: use `sipherd reload`")
     files = read_files(config.path.parent, list_shared_files(config))
+    key_name = next((name for name in files if config.path.parent / name == config.cluster.key_file), "")
     with ExitStack() as sessions:
         nodes = [Node(config.node.id, NodeAgent(config.path))]
         for number, url in sorted(peers.items()):
             agent = sessions.enter_context(closing(SshAgent(options.ssh, url.host, config.path, options.sudo)))
             nodes.append(Node(number, agent))
         try:
-            ApplyRun(options, nodes, lambda: ServiceMover(config.node.runtime_dir, True), say).run(files)
+            ApplyRun(options, nodes, lambda: ServiceMover(config.node.runtime_dir, True), say).run(files, key_name)
         except KeyboardInterrupt:
             say("Interrupted. Every node still serves; run the command again to finish.")
             raise

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
 from proxy.errors import SipherdError
 from workers.control.client import send_command
+from workers.settings.host_values import look_up_host
+from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
+from workers.settings.value_types import parse_remote_endpoint
+from workers.system.kernel_addresses import is_assigned_address
 
 _POLL_INTERVAL_S: Final = 0.1
 _READINESS_TIMEOUT_S: Final = 3.0  # under load, a peer is always a few changes behind now and then
 _SWITCHOVER_TIMEOUT_S: Final = 15.0
 _RETURN_TIMEOUT_S: Final = 30.0
+_RELAY_DRAIN_TIMEOUT_S: Final = 60.0
 
 
 def call_server(directory: Path, method: str, *params: object) -> Any:
@@ -32,6 +38,11 @@ def wait_for(condition: Callable[[], object], timeout_s: float) -> bool:
             return False
         time.sleep(_POLL_INTERVAL_S)
     return True
+
+
+def _is_shared_local_relay(url: str) -> bool:
+    host = parse_remote_endpoint(url.removeprefix("udp:"), DEFAULT_RTPENGINE_NG_PORT).host
+    return any(is_assigned_address(each) and not ip_address(each).is_loopback for each in look_up_host(host))
 
 
 class ServiceMover:
@@ -116,12 +127,32 @@ class ServiceMover:
         elif not self._failover["maintenance"]:
             self.require_successor(self._own_id)
         call_server(self._directory, "cluster_maintenance", 1)
+        lines += map(self._empty_relay, self._list_own_relays())
         return [*lines, f"Node {self._own_id} stays out of service, also after a reboot, until `maintenance off`."]
+
+    def _list_own_relays(self) -> list[str]:
+        """Return the relays on this machine that other nodes use too. Calls leave a loopback one with the service."""
+        urls = {relay["url"] for each in call_server(self._directory, "rtpengine_show") for relay in each["Nodes"]}
+        return sorted(filter(_is_shared_local_relay, urls))
+
+    def _empty_relay(self, url: str) -> str:
+        def count_calls() -> int:
+            return sum(each["calls"] for each in call_server(self._directory, "rtpengine_calls") if each["url"] == url)
+
+        try:
+            call_server(self._directory, "rtpengine_move", url)
+        except SipherdError as error:
+            return f"Warning: the media relay {url} keeps its calls: {error}."
+        if wait_for(lambda: not count_calls(), _RELAY_DRAIN_TIMEOUT_S):
+            return f"The media relay {url} is empty."
+        return f"Warning: {count_calls()} calls are still on the media relay {url}: see `sipherd ctl rtpengine_calls`."
 
     def end_maintenance(self) -> list[str]:
         """Let this node serve again, wait until it could, and return the lines to print."""
         self._require_virtual_ip()
         call_server(self._directory, "cluster_maintenance", 0)
+        for url in self._list_own_relays():
+            call_server(self._directory, "rtpengine_enable", url, "1")
         if wait_for(lambda: self._read_status()["ready"], _RETURN_TIMEOUT_S):
             role = "serves" if self.holder == self._own_id else "is the standby, and ready to take over"
             return [f"Node {self._own_id} {role}."]

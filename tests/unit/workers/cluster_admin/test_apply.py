@@ -64,7 +64,7 @@ class SimulatedCluster:
         self.nodes[at].files |= edit or {}
         nodes = [Node(number, self.nodes[number]) for number in sorted(self.nodes, key=lambda number: number != at)]
         ApplyRun(ApplyOptions(Path(), **options), nodes, lambda: self, self.lines.append).run(
-            dict(self.nodes[at].files)
+            dict(self.nodes[at].files), "cluster.key"
         )
 
     def runs(self, files):
@@ -154,13 +154,17 @@ def test_failed_run_without_a_difference_does_not_undo_an_earlier_one(holder, si
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [({"edit": NEEDS_RESTART}, "needs a restart for capacity"), ({"undo": True}, "no previous version")],
+    [
+        ({"edit": NEEDS_RESTART}, "needs a restart for capacity"),
+        ({"undo": True}, "no previous version"),
+        ({"edit": {"cluster.key": b"new"}}, "different keys"),
+    ],
 )
 def test_refusal_changes_nothing(options, message):
     cluster = SimulatedCluster()
     with pytest.raises(SipherdError, match=message):
         cluster.apply(**options)
-    cluster.apply(edit=NEEDS_RESTART, restart=True, dry_run=True)
+    cluster.apply(edit=NEEDS_RESTART, restart=True, dry_run=True, force=True)
     assert {name for name, _ in cluster.steps} <= {"describe", "check"}
 
 

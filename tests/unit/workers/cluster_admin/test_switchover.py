@@ -16,9 +16,14 @@ class Server:
 
     def __init__(self):
         self.holder = self.address_holder = 1
+        self.calls_on_relay = 0
         self.problems, self.commands, self.looks_until_move, self.has_keepalived = [], [], 0, True
 
     def call(self, _directory, method, *params):
+        if method == "rtpengine_show":
+            return [{"Nodes": [{"url": f"udp:{host}:2223"} for host in ("127.0.0.1", "192.0.2.1", "192.0.2.2")]}]
+        if method == "rtpengine_calls":
+            return [{"url": "udp:192.0.2.1:2223", "calls": self.calls_on_relay}]
         if method != "cluster_status":
             self.commands.append((method, *params))
         if method == "cluster_hand_over" and self.has_keepalived:
@@ -40,6 +45,7 @@ def server(monkeypatch):
     server = Server()
     monkeypatch.setattr(switchover, "call_server", server.call)
     monkeypatch.setattr(switchover, "wait_for", lambda condition, _: any(condition() for _ in range(9)))
+    monkeypatch.setattr(switchover, "is_assigned_address", lambda host: host != "192.0.2.2")
     return server
 
 
@@ -66,3 +72,16 @@ def test_maintenance_does_not_begin_if_the_address_stays(server):
     with pytest.raises(SipherdError, match="node 1 still serves"):
         ServiceMover(Path()).begin_maintenance()
     assert server.commands == [("cluster_hand_over",)]
+
+
+@pytest.mark.parametrize(("calls", "text"), [(0, "is empty"), (2, "2 calls are still on")])
+def test_maintenance_empties_the_relay_that_the_peer_uses_too(server, calls, text):
+    server.calls_on_relay, relay = calls, "udp:192.0.2.1:2223"
+    assert text in ServiceMover(Path()).begin_maintenance()[1]
+    ServiceMover(Path()).end_maintenance()
+    assert server.commands[1:] == [
+        ("cluster_maintenance", 1),
+        ("rtpengine_move", relay),
+        ("cluster_maintenance", 0),
+        ("rtpengine_enable", relay, "1"),
+    ]
