@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from workers.cluster_admin.messages import Request, Response
 
 _STEP_TIMEOUT_S: Final = 300.0  # longer than a restart may take
-_LOGIN_TIMEOUT_S: Final = 15.0
+_LOGIN_TIMEOUT_S: Final = 30.0
 _LOGIN_TIMEOUT_ON_TERMINAL_S: Final = 60.0  # ssh may ask for a password
 _READ_CHUNK_BYTES: Final = 1 << 20
 
