@@ -65,7 +65,9 @@ class NodeAgent:
             response = self._handlers[request.step](request)
         except ConfigError as error:
             return Response(errors=list(error.errors))
-        except (SipherdError, OSError, subprocess.SubprocessError) as error:
+        except subprocess.TimeoutExpired as error:
+            return Response(errors=[f"the {request.step} has not finished within {error.timeout:.0f} s"])
+        except (SipherdError, OSError) as error:
             return Response(errors=[str(error)])
         finally:
             os.close(lock_fd)

@@ -17,8 +17,7 @@ from pydantic import ValidationError
 from workers.cluster_admin.messages import Request, Response
 
 _STEP_TIMEOUT_S: Final = 300.0  # longer than a restart may take
-_LOGIN_TIMEOUT_S: Final = 30.0
-_LOGIN_TIMEOUT_ON_TERMINAL_S: Final = 60.0  # ssh may ask for a password
+_LOGIN_TIMEOUT_S: Final = 60.0  # ssh may ask for a password, or the node may be overloaded
 _READ_CHUNK_BYTES: Final = 1 << 20
 
 
@@ -53,7 +52,7 @@ class SshAgent:
         self._process = subprocess.Popen(self._command, stdin=pipe, stdout=pipe, stderr=self._error_output, bufsize=0)
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
-        self._exchange(Request(step="greet"), _LOGIN_TIMEOUT_ON_TERMINAL_S if os.isatty(0) else _LOGIN_TIMEOUT_S)
+        self._exchange(Request(step="greet"), _LOGIN_TIMEOUT_S)
 
     def _exchange(self, request: Request, timeout_s: float) -> Response:
         process, deadline = self._process, time.monotonic() + timeout_s

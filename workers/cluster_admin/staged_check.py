@@ -1,8 +1,4 @@
-"""Checks files before they are installed, as the server's user and against the running server's settings.
-
-The check is a process of its own, `python -m workers.cluster_admin.staged_check CONFIG REAL_DIRECTORY`, because it runs
-the policy. Its input is the server's restart-only settings, and the last line of its output is a `Response`.
-"""
+"""Checks files before they are installed, as the server's user and against the running server's settings."""
 
 from __future__ import annotations
 
@@ -18,19 +14,16 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-from proxy.errors import ConfigError, SipherdError
 from workers.cluster_admin.file_sets import list_changed, read_files
 from workers.cluster_admin.messages import Response
 from workers.cluster_setup.host_files import find_server_owner
-from workers.settings.file import load_config
 from workers.settings.host_values import VARIABLE_REFERENCE
-from workers.settings.policy_check import check_policy
-from workers.settings.reloadable import list_restart_settings
 from workers.settings.secret_values import ENV_PREFIX
 from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
 from workers.tables.runtime_dir import supervisor_pid
 
-_CHECK_TIMEOUT_S: Final = 60
+_CHECK_MODULE: Final = "workers.cluster_admin.check_process"
+_CHECK_TIMEOUT_S: Final = 120
 
 
 def check_files(config: Path, runtime_dir: Path, files: dict[str, bytes], running: dict[str, Any]) -> Response:
@@ -46,7 +39,7 @@ def check_files(config: Path, runtime_dir: Path, files: dict[str, bytes], runnin
             copies = {name: content for name, content in copies.items() if not os.path.isabs(name)}
             _mirror(directory.parent, Path(temporary), {f"{directory.name}/{n}": x for n, x in copies.items()}, group)
         result = subprocess.run(
-            [sys.executable, "-B", "-m", __name__, str(staging / config.name), str(directory)],
+            [sys.executable, "-B", "-m", _CHECK_MODULE, str(staging / config.name), str(directory)],
             input=json.dumps(running),
             capture_output=True,
             text=True,
@@ -96,23 +89,3 @@ def _read_server_variables(runtime_dir: Path, config_text: bytes) -> dict[str, s
         entries = Path(f"/proc/{supervisor_pid(runtime_dir)}/environ").read_bytes().split(b"\0") if names else []
         return {name: value for name, _, value in (os.fsdecode(x).partition("=") for x in entries) if name in names}
     return {}
-
-
-def _check(path: Path, real_directory: str, running_text: str) -> Response:
-    try:
-        config = load_config(path)
-        check_policy(config)
-    except ConfigError as error:
-        return Response(errors=list(error.errors))
-    except (SipherdError, OSError) as error:
-        return Response(errors=[str(error)])
-    # A path in the running server's settings may be relative to the configuration's directory, or not.
-    as_given, as_staged = (
-        list_restart_settings(json.loads(text), config)
-        for text in (running_text, running_text.replace(f"{real_directory}/", f"{path.parent}/"))
-    )
-    return Response(restart_settings=[name for name in as_given if name in as_staged])
-
-
-if __name__ == "__main__":
-    print(f"\n{_check(Path(sys.argv[1]), sys.argv[2], sys.stdin.read()).model_dump_json()}", end="")

@@ -1,0 +1,38 @@
+"""Checks a configuration and its policy, in a process of its own because that runs the policy.
+
+    python -m workers.cluster_admin.check_process CONFIG REAL_DIRECTORY
+
+The input is the running server's restart-only settings, and the last line of the output is a `Response`.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from proxy.errors import ConfigError, SipherdError
+from workers.cluster_admin.messages import Response
+from workers.settings.file import load_config
+from workers.settings.policy_check import check_policy
+from workers.settings.reloadable import list_restart_settings
+
+
+def _check(path: Path, real_directory: str, running_text: str) -> Response:
+    try:
+        config = load_config(path)
+        check_policy(config)
+    except ConfigError as error:
+        return Response(errors=list(error.errors))
+    except (SipherdError, OSError) as error:
+        return Response(errors=[str(error)])
+    # A path in the running server's settings may be relative to the configuration's directory, or not.
+    as_given, as_staged = (
+        list_restart_settings(json.loads(text), config)
+        for text in (running_text, running_text.replace(f"{real_directory}/", f"{path.parent}/"))
+    )
+    return Response(restart_settings=[name for name in as_given if name in as_staged])
+
+
+if __name__ == "__main__":
+    print(f"\n{_check(Path(sys.argv[1]), sys.argv[2], sys.stdin.read()).model_dump_json()}", end="")
