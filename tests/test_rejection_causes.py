@@ -18,6 +18,7 @@ EXEMPT = {
     "proxy/features/new_bindings/replication_wait.py": "sends only 200",
     "proxy/features/sql_location/delayed_responses.py::send_responses_for_stored_bindings": "sends only 200",
     "proxy/features/toll_fraud/refer.py": "has its own history event",
+    "proxy/features/uac/leg.py::invite": "the server's own INVITE, whose feature reports the result",
 }
 
 
