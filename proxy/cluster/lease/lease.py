@@ -182,11 +182,16 @@ class Lease:
             self.role = LeaseRole.HANDING_OVER
 
     def _continue_handover(self, now: int) -> None:
-        is_successor_gone = not self.has_successor(now) and self._handover_at != self._left_lossy_link_at
+        is_successor_gone = not (self.has_successor(now) or self._is_leaving_lossy_link)
         if now >= self._handover_at + _HANDOVER_TIMEOUT_MS or is_successor_gone:
             self.role, self.obstacle = LeaseRole.HOLDING, None  # nothing moves the address
         elif now >= self._handover_at + _HANDOVER_NOTICE_MS:
             self.obstacle = Obstacle.HANDING_OVER
+
+    @property
+    def _is_leaving_lossy_link(self) -> bool:
+        """True during a handover in which the successor's silence means nothing, because the loss causes it."""
+        return self._handover_at == self._left_lossy_link_at != NEVER
 
     def _held_ms(self, now: int) -> int:
         """Return for how long this node has held the lease and been fit. Of two holders, the longer one wins."""
@@ -284,6 +289,8 @@ class Lease:
             return Obstacle.HELD_BY_PEER
         if now < self._replaced_at + PREFERENCE_MS:
             return Obstacle.REPLACED  # its keepalived may have displaced the new holder
+        if self._is_leaving_lossy_link and now < self._released_at + PREFERENCE_MS:
+            return Obstacle.HANDING_OVER
         if now < self._free_since + PREFERENCE_MS and (obstacle := self._find_preferred_peer(now)):
             return obstacle
         if holders or len(self._list_peers_in_contact(now)) < len(self.peers):

@@ -185,7 +185,8 @@ class Simulation:
         yield from map(Violation, self.faults.problems)
         splits = [] if self.scenario.has_witness else self.faults.split_brains
         overlaps = [time for time in self.network.overlaps if not any(start <= time <= end for start, end in splits)]
-        if overlaps and (self.scenario.router_probes or "unplug" not in self.scenario.faults):
+        # Without a router, a node cannot tell that it is cut off (the guarantee "peer" in docs/ha-failover.md).
+        if overlaps and (self.scenario.router_probes or not {"unplug", "isolate"} & {*self.scenario.faults}):
             yield Violation(f"two nodes act: from {overlaps[0]:.3f} to {overlaps[-1]:.3f} s")
         for agent, checkers in self.network.checkers.items():
             for text in (text for checker in checkers for text in checker.violations):
