@@ -428,11 +428,10 @@ def sipherd_binary_path() -> Path:
 
 
 def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
-    if pair.uses_keepalived:
-        pair.hosts[active_node].run("pkill", "-TERM", "-x", "keepalived", raise_on_failure=True)
-        return
-    arguments = ["--resource", "vip", "--node", f"node{3 - active_node}"]
-    pair.hosts[active_node].run("crm_resource", "--move", *arguments, raise_on_failure=True)
+    command = [str(sipherd_binary_path()), "ctl", "-c", "/run/sipherd/sipherd.toml", "cluster_hand_over"]
+    if pair.pacemaker_moves_sipherd:
+        command = ["crm_resource", "--move", "--resource", "vip", "--node", f"node{3 - active_node}"]
+    pair.hosts[active_node].run(*command, raise_on_failure=True)
 
 
 def _put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
