@@ -40,7 +40,7 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
     server.ctl("ul_add", "location", "alice@x.example", f"sip:{'a' * 99}@192.0.2.1", 0)
     for method, row in (
         ("ul_dump", "alice@x.example  192.0.2.1  permanent  sipherd ctl"),
-        ("phone_list", "    alice@x.example  there  "),
+        ("phone_list", "    alice@x.example  online "),
     ):
         *_, alice = at_terminal(*arguments[:2], method, directory=server.directory).splitlines()
         assert (alice[: len(row)], len(alice) <= 80) == (row, True)
