@@ -64,13 +64,13 @@ def test_calls_survive_races_with_replication(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("fault", ["standby-deaf", "active-deaf"])
-def test_simulation_fails_if_the_address_is_the_right_to_act(simulate, fault):
+@pytest.mark.parametrize(("fault", "violation"), [("standby-deaf", "two nodes act"), ("active-deaf", "silent")])
+def test_simulation_fails_if_the_address_is_the_right_to_act(simulate, fault, violation):
     without_votes = """from proxy.cluster.lease.lease import Lease
 Lease._find_obstacle = Lease._is_cut_off = Lease._has_stronger_rival = lambda *_: None
 Lease._has_all_votes = lambda *_: True"""
-    result = simulate("0", "--short", f"--faults={fault}", before=without_votes)
-    assert "two nodes act" in result.stdout, result.stdout + result.stderr
+    result = simulate("0-1", "--short", f"--faults={fault}", before=without_votes)
+    assert f": {violation}" in result.stdout, result.stdout + result.stderr
 
 
 def test_the_right_node_holds_the_lease(simulate):

@@ -219,6 +219,7 @@ def test_worker_has_handler_for_every_internal_message(harness):
     internal_messages = harness.worker.worker_context.internal_message_handlers
     to_others = {
         "CLUSTER_COMMAND",
+        "PEER_COMMAND",
         "PROVISIONED_ROWS",
         "HISTORY_EVENT",
         "HISTORY_EVENT_BATCH",
