@@ -1,5 +1,6 @@
 """The probes on real sockets, from a node in a network namespace to its router."""
 
+import shutil
 import socket
 import subprocess
 import time
@@ -39,6 +40,7 @@ def responds(probe, timeout_s):
     return wait_until(probe_once, timeout_s)
 
 
+@pytest.mark.skipif(not shutil.which("nft"), reason="nftables is not installed")
 def test_probes_follow_the_link_and_only_arp_passes_the_routers_firewall(network):
     route = find_route_to_phones(VIRTUAL_IP)
     assert (route.router, route.interface_index) == (ROUTER, socket.if_nametoindex("eth0"))

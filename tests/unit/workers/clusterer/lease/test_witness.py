@@ -1,5 +1,6 @@
 """The witness's script and its failures, on a real Redis server."""
 
+import shutil
 import signal
 from contextlib import closing
 
@@ -10,6 +11,7 @@ from proxy.cluster.lease.voters import WITNESS_KEY_TTL_MS, WitnessRequest
 from tests.support.storage.redis_fixture import redis_server  # noqa: F401
 from workers.clusterer.lease.witness import WitnessClient
 
+pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
 KEY = "sipherd:lease:vip"
 
 
