@@ -1,4 +1,4 @@
-"""What `sipherd cluster apply` and the agent on each node exchange, as one line of JSON each.
+"""The messages between `sipherd cluster apply` and the agent on each node, as one line of JSON each.
 
 Unknown fields are ignored, because the nodes may run different versions.
 """

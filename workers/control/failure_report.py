@@ -39,7 +39,7 @@ _TITLE_BY_KIND: Final[dict[int, str]] = {
 
 
 class _Group(NamedTuple):
-    """What the failures in one row have in common."""
+    """The properties that the failures in one row share."""
 
     title: str
     cause: bytes = b""

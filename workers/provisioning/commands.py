@@ -105,7 +105,7 @@ def _changing(config: Config, send: CommandSender) -> Iterator[ChangedRecords]:
 
 
 def apply_on_all_nodes(config: Config, send: CommandSender, change: CommittedChange) -> None:
-    """Have the running server put a change into effect in the whole cluster. Raise SipherdError if it fails."""
+    """Apply a change on all nodes through the running server. Raise SipherdError if it fails."""
     response = send(config, APPLY_PROVISIONING_METHOD, change.model_dump())
     if response is None and config.cluster.is_clustering_enabled:
         warn("not in effect on every node: this node's server is not running, so it cannot tell the others")

@@ -87,7 +87,7 @@ def set_neighbour_state(interface_index: int, address: IpAddress, state: int) ->
 
 
 def resolve_neighbour(interface_index: int, address: IpAddress) -> None:
-    """Have the kernel resolve an address, as for a packet to it. Raise PermissionError without CAP_NET_ADMIN."""
+    """Start the ARP or NDP resolution of an address. Raise PermissionError without CAP_NET_ADMIN."""
     _exchange(_RTM_NEWNEIGH, _NLM_F_REPLACE | _NLM_F_CREATE, _pack_neighbour(interface_index, address, 0, _NTF_USE))
 
 

@@ -50,7 +50,7 @@ class SystemdUnits:
         return values
 
     def reload(self) -> bool:
-        """Have systemd read its unit files again; return False if that fails."""
+        """Reload the unit files of systemd; return False if that fails."""
         try:
             return not subprocess.call(["systemctl", "daemon-reload"])
         except OSError:

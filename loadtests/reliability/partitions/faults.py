@@ -130,7 +130,7 @@ def _reboot_switch(pair: PartitionedPair, _node: HighAvailabilityNode, seconds: 
 
 
 def _split(pair: PartitionedPair, _node: HighAvailabilityNode, seconds: float) -> None:
-    """Let no frame pass between the nodes, while both reach everything else."""
+    """Block all frames between the nodes, while both reach everything else."""
     for state, delay_s in (("on", seconds), ("off", 0)):
         for node in pair.nodes:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", state)

@@ -23,7 +23,7 @@ _UNLISTED_RELAY_MEMORY_S: Final = 60.0
 
 @dataclass(slots=True)
 class Silence:
-    """What one worker has observed since a relay's last response. Times are monotonic seconds."""
+    """One worker's observations since a relay's last response. Times are monotonic seconds."""
 
     since: float
     asked_at: float  # when a call last needed the relay

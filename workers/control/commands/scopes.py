@@ -7,7 +7,7 @@ from typing import Final
 
 
 class Scope(Enum):
-    """Where a changing command runs."""
+    """The nodes on which a changing command runs."""
 
     THIS_NODE = "this node"  # it concerns this node's processes, connections, databases or cluster links
     EVERY_NODE = "every node"  # each node has its own copy of the state
