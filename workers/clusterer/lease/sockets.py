@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from proxy.cluster.lease.timing import PROBE_TIMEOUT_MS
+from workers.settings.value_types import Endpoint
 from workers.system import kernel_routes
 from workers.system.kernel_addresses import IpAddress
 
@@ -32,10 +33,6 @@ _OPTIONS: Final = (
 
 def _open_socket(address: IpAddress, kind: int) -> socket.socket:
     return socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, kind | socket.SOCK_NONBLOCK)
-
-
-def _format_hostport(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 class TcpProbe:
@@ -161,7 +158,7 @@ class OptionsProbe:
         self._sent_at = now
         with suppress(OSError):
             self._socket.connect(self._destination)
-            local, target = _format_hostport(*self._socket.getsockname()[:2]), _format_hostport(*self._destination)
+            local, target = Endpoint(*self._socket.getsockname()[:2]), Endpoint(*self._destination)
             self._socket.send(_OPTIONS.format(target=target, local=local, now=now).encode())
 
     def collect(self) -> list[int]:
