@@ -196,6 +196,10 @@ class ProcessTable:
             program_directory=self._read_string(offset + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
         )
 
+    def read_role(self, row: int) -> str:
+        """Return the `role` of `read_row`, at a fraction of the cost."""
+        return self._read_string(self._row_offset(row) + _ROLE_OFFSET, _ROLE_BYTES)
+
     def _read_string(self, offset: int, length: int) -> str:
         return self.arena.copy(offset, length).rstrip(b"\0").decode("utf-8", "replace")
 

@@ -22,6 +22,7 @@ tells the other workers to stop consulting the set of a worker that has crashed.
 from __future__ import annotations
 
 import enum
+from itertools import compress
 from typing import Final
 
 from proxy.errors import ShmError
@@ -230,6 +231,13 @@ class WorkerTable:
         for an empty slot.
         """
         return self.arena.u32(_slot_offset(worker_slot) + _WORKER_GENERATION_OFFSET)
+
+    def list_states(self) -> dict[int, tuple[WorkerCommand, WorkerPhase]]:
+        """Return the command and the phase of each slot that has a worker."""
+        words = memoryview(self.arena.copy(_WORKER_SLOTS_OFFSET, MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES)).cast("I")
+        commands = words[_WORKER_COMMAND_OFFSET // 4 :: _WORKER_SLOT_BYTES // 4]
+        slots = compress(range(MAX_WORKER_SLOTS), commands)
+        return {slot: (self.get_supervisor_command(slot), self.lifecycle_phase(slot)) for slot in slots}
 
     def active_slots(self) -> list[int]:
         """Return the slots whose workers handle calls, including those that are draining."""

@@ -12,6 +12,7 @@ import json
 import os
 import time
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -20,7 +21,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
-from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
+from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.health_problems import (
     STATUS_KEY_FOR_ADDRESS_OBSTACLES,
     STATUS_KEY_FOR_COMPARED_ROWS,
@@ -53,6 +54,7 @@ _MAX_CHECK_ATTEMPTS: Final = 15
 _CHECK_RETRY_DELAY_S: Final = 0.02
 _CHECK_TIMEOUT_S: Final = 1.0
 _HEALTH_POLL_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
+_FILE_NAMES: Final = ("processes.table", "workers.table", "storage.state", "cluster.status", "runs.state")
 _STARTING_REASON: Final = "the server is starting"
 _PROCESS_STATE_RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
 _PROCESS_STATE_STOPPED: Final = b"T"
@@ -105,6 +107,9 @@ class HealthCheckInputs(NamedTuple):
     fault_conditions: NamedSharedIntegers | None  # None if the server's version has no such file
 
 
+_OpenFiles = dict[tuple[int, ...], HealthCheckInputs]  # by the inodes of `_FILE_NAMES`, which a restart replaces
+
+
 def collect_health_check_inputs(tables: SharedTables) -> HealthCheckInputs:
     """Collect the inputs of the health check from the shared-memory tables that this process already has open.
 
@@ -150,14 +155,17 @@ def evaluate_current_health(health_inputs: HealthCheckInputs) -> HealthCheckResu
     return evaluate_health(health_inputs, monotonic_ms(), wall_ms())
 
 
-def check_health(directory: Path) -> HealthCheckResult:
-    """Check the health of the server that uses this runtime directory, retrying briefly on failure."""
+def check_health(directory: Path, open_files: _OpenFiles | None = None) -> HealthCheckResult:
+    """Check the health of the server that uses this runtime directory, retrying briefly on failure.
+
+    A caller that repeats the check passes the same `open_files`, because mapping the files costs more than the check.
+    """
     deadline = time.monotonic() + _CHECK_TIMEOUT_S
     try:
         if not is_runtime_dir_in_use(directory):
             return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}")
         for _ in range(_MAX_CHECK_ATTEMPTS):
-            health = _check_health_once(directory)
+            health = _check_health_once(directory, {} if open_files is None else open_files)
             if health.status is not HealthStatus.NOT_SERVING or time.monotonic() >= deadline:
                 break
             time.sleep(_CHECK_RETRY_DELAY_S)
@@ -172,9 +180,9 @@ def watch_health(directory: Path, tag: str | None = None) -> Iterator[HealthChec
 
     The status is `NO_LEASE` while a serving node may have no virtual IP, or not that of the sharing tag `tag`.
     """
-    last_status = None
+    last_status, open_files = None, _OpenFiles()
     while True:
-        health = check_health(directory)
+        health = check_health(directory, open_files)
         if health.is_serving and (obstacle := _find_address_obstacle(health.address_obstacles, tag)):
             health = health._replace(status=HealthStatus.NO_LEASE, reason=f"{health.reason}; no lease: {obstacle}")
         if health.status is not last_status:
@@ -191,13 +199,24 @@ def _find_address_obstacle(obstacles: dict[str, str] | None, tag: str | None) ->
     return min(obstacles.values(), default="")
 
 
-def _check_health_once(directory: Path) -> HealthCheckResult:
+def _check_health_once(directory: Path, open_files: _OpenFiles) -> HealthCheckResult:
     try:
-        return evaluate_current_health(_open_health_sources(directory))
+        inodes = tuple(_read_inode(f"{directory}/{name}") for name in _FILE_NAMES)
+        if inodes not in open_files:
+            open_files.clear()
+            open_files[inodes] = _open_health_sources(directory)
+        return evaluate_current_health(open_files[inodes])
     except PermissionError:
         raise
     except (ShmError, OSError):  # the shared files do not exist yet
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {_STARTING_REASON}")
+
+
+def _read_inode(path: str) -> int:
+    try:
+        return os.stat(path).st_ino
+    except FileNotFoundError:
+        return 0
 
 
 def is_server_frozen(directory: Path) -> bool:
@@ -213,7 +232,7 @@ def is_server_frozen(directory: Path) -> bool:
     except (ShmError, OSError):
         return False
     now_ms, supervisor = monotonic_ms(), sources.process_table.read_row(0)
-    if not _workers_frozen_for_ms(sources, now_ms):
+    if not _workers_frozen_for_ms(sources, _heartbeat_ages_ms(sources, now_ms), now_ms):
         return False
     state = _process_state(supervisor.pid)
     is_supervisor_silent = (
@@ -267,7 +286,7 @@ def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
     heartbeat_ages = _heartbeat_ages_ms(sources, now_ms)
     if not heartbeat_ages:
         return _STARTING_REASON
-    if frozen_ms := _workers_frozen_for_ms(sources, now_ms):
+    if frozen_ms := _workers_frozen_for_ms(sources, heartbeat_ages, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     worker_slot, longest_age_ms = max(heartbeat_ages.items(), key=lambda item: item[1])
     if longest_age_ms >= _WORKER_HUNG_AFTER_MS:
@@ -292,14 +311,14 @@ def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
     return "" if is_database_down or storage.get("loaded") else "the data has not been loaded from the database yet"
 
 
-def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
+def _workers_frozen_for_ms(sources: HealthCheckInputs, heartbeat_ages: dict[int, int], now_ms: int) -> int:
     """Return the milliseconds since the last heartbeat of any SIP worker if all workers hang, otherwise 0.
 
     The workers count as hanging once that time exceeds a threshold. The threshold is higher while
     the supervisor still sends heartbeats, because all workers may just be running a slow policy at
     once.
     """
-    workers_ms = min(_heartbeat_ages_ms(sources, now_ms).values(), default=0)
+    workers_ms = min(heartbeat_ages.values(), default=0)
     supervisor = sources.process_table.read_row(0)
     is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= _ALL_PROCESSES_FROZEN_AFTER_MS
     return (
@@ -314,14 +333,13 @@ def _heartbeat_ages_ms(sources: HealthCheckInputs, now_ms: int) -> dict[int, int
 
     In the moment of a hand-over, those are the new workers that are about to serve.
     """
-    table = sources.worker_table
-    states = [(table.get_supervisor_command(index), table.lifecycle_phase(index)) for index in range(MAX_WORKER_SLOTS)]
+    states = sources.worker_table.list_states()
     wanted = {(WorkerCommand.SERVE, WorkerPhase.SERVING)}
-    if wanted.isdisjoint(states) and any(command is WorkerCommand.DRAIN for command, _ in states):
+    if wanted.isdisjoint(states.values()) and any(command is WorkerCommand.DRAIN for command, _ in states.values()):
         wanted = {(WorkerCommand.INITIALIZE, WorkerPhase.READY), (WorkerCommand.SERVE, WorkerPhase.READY)}
     rows = {
         index: sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
-        for index, state in enumerate(states)
+        for index, state in states.items()
         if state in wanted
     }
     return {index: max(0, now_ms - row.last_heartbeat_at) for index, row in rows.items() if _has_heartbeat(row)}
@@ -380,9 +398,15 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
 
 
 def _has_process(sources: HealthCheckInputs, role: str) -> bool:
-    return any(sources.process_table.read_row(row).role == role for row in range(1, FIRST_WORKER_PROCESS_TABLE_ROW))
+    return any(sources.process_table.read_role(row) == role for row in range(1, FIRST_WORKER_PROCESS_TABLE_ROW))
 
 
 def _read_json_from_shared_memory(page: SharedByteString) -> dict[str, Any]:
-    content: dict[str, Any] = json.loads(page.read() or b"{}")
+    return _decode_status(page.read())
+
+
+@lru_cache(maxsize=2)
+def _decode_status(text: bytes) -> dict[str, Any]:
+    """Return a status report. The result is shared, so it must not be changed."""
+    content: dict[str, Any] = json.loads(text or b"{}")
     return content

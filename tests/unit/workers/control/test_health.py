@@ -385,6 +385,19 @@ def test_only_the_watch_reports_a_missing_lease(waiter, obstacles, tag, reason):
     assert health.check_health(waiter.directory).status is HealthStatus.SERVING
 
 
+def test_watch_maps_the_files_again_only_when_they_are_replaced(waiter, monkeypatch):
+    def replace_status() -> None:
+        (waiter.directory / "cluster.status").unlink(missing_ok=True)
+        SharedByteString.create(str(waiter.directory / "cluster.status"))
+
+    opened, open_sources = [], health._open_health_sources
+    monkeypatch.setattr(health, "_open_health_sources", lambda path: opened.append(waiter.slept) or open_sources(path))
+    watch = health.watch_health(waiter.directory)
+    waiter.actions_by_sleep = {3: replace_status}
+    assert [next(watch).status, next(watch).status] == [HealthStatus.SERVING, HealthStatus.NO_LEASE]
+    assert opened == [0, 3]
+
+
 def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW, at)
