@@ -3,6 +3,7 @@ from proxy.core.proxy_request cimport ProxyRequest, make_proxy_request
 from proxy.core.hooks cimport get_topology_hiding_hooks
 from proxy.limits.overload cimport LoadShedder
 from proxy.core.context cimport WorkerContext
+from proxy.core.probes cimport PendingProbes
 from proxy.core.overload cimport reject_if_overloaded
 from proxy.core.stateless cimport (
     forward_ack_fast,
@@ -38,6 +39,7 @@ cdef class ProxyCore:
     cdef public object policy
     cdef public bint policy_rewrites_caller_id
     cdef public object ack_router
+    cdef PendingProbes probes
     @cython.locals(listener=int, data=bytes, start=Py_ssize_t, part=list, messages=list,
                    index=Py_ssize_t, response_mask="unsigned int", message=Message,
                    layer=TransactionLayer)

@@ -16,6 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import PolicyHandler, get_topology_hiding_hooks
 from proxy.core.overload import reject_if_overloaded
 from proxy.core.policy_acks import UnmatchedAckDispatcher
+from proxy.core.probes import PendingProbes
 from proxy.core.proxy_request import ProxyRequest, make_proxy_request
 from proxy.core.stateless import (
     forward_ack_fast,
@@ -93,6 +94,7 @@ class ProxyCore:
         # whether the policy ever rewrites the caller's identity
         self.policy_rewrites_caller_id = False
         self.ack_router: UnmatchedAckDispatcher | None = None  # None: the policy gets no ACKs
+        self.probes = worker.features[PendingProbes] = PendingProbes(worker)
 
     def set_pass_unmatched_acks_to_policy(self, is_enabled: bool) -> None:
         """Set whether the ACKs that match no transaction are passed to the policy."""
@@ -111,7 +113,7 @@ class ProxyCore:
             part = batch[start : start + _MESSAGES_PER_PARSE_BATCH]
             messages = [
                 _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
-                if may_use_response_fast_path(self.worker, data, listener)
+                if may_use_response_fast_path(self.worker, data, listener) or self.probes.may_match(data)
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
             ]
@@ -155,7 +157,8 @@ class ProxyCore:
             if listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._dispatch_internal_message(data)
             elif parsed is _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
-                self.receive(data, address_from_sockaddr(sockaddr), listener)
+                if not self.probes.receive_unparsed(data):
+                    self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
                 self._dispatch_parsed_message(parsed, data, address_from_sockaddr(sockaddr), listener)
         except Exception as error:  # noqa: BLE001 - one bad datagram must not crash the worker
@@ -302,6 +305,8 @@ class ProxyCore:
             ) or has_failed:
                 return
         if match == _RESPONSE_WITHOUT_TRANSACTION:
+            if self.probes.receive(message):
+                return
             upstream_branch = handle_unmatched_response(worker, message, source, listener)
             if upstream_branch and self.ack_router is not None:
                 self.ack_router.on_stateless_response(message, upstream_branch)

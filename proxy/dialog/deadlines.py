@@ -202,6 +202,20 @@ def next_dialog_timer_deadline(record: DialogView, now: int, timer_settings: Dia
         if record.has_flag(CLEANUP_PENDING_FLAGS):
             return _next_bye_check_time(record, now)
         return record.ended_ms // 1000 + timer_settings.ended_dialog_retention_s
+    deadline = next_deadline_besides_options_pings(record, now, timer_settings)
+    if record.has_flag(OPTIONS_PING_FLAGS):
+        round_at = _next_round_time(record, now, timer_settings.options_ping_interval_s)
+        deadline = min(deadline or round_at, round_at)
+    return deadline or record.next_check_at
+
+
+def _next_round_time(record: DialogView, now: int, interval_s: int) -> int:
+    answered_at = record.answered_ms // 1000
+    return answered_at + ((now - answered_at) // interval_s + 1) * interval_s
+
+
+def next_deadline_besides_options_pings(record: DialogView, now: int, timer_settings: DialogTimerSettings) -> int:
+    """Return the Unix time at which the next other timer of an answered call expires; 0 if it has none."""
     if record.has_flag(FLAG_END_REQUESTED):
         return now
     deadlines = [record.timeout_at] if record.timeout_at else []
@@ -212,15 +226,10 @@ def next_dialog_timer_deadline(record: DialogView, now: int, timer_settings: Dia
     elif record.parking_state:
         deadlines.append(_next_parked_call_check_time(record))
     deadlines += [timer.refresh_or_bye_due_at for timer in _session_timers(record)]
-    answered_at = record.answered_ms // 1000
     if _must_end_after_cancel_2xx_race(record):
-        deadlines.append(answered_at + timer_settings.cancel_2xx_race_timeout_s)
+        deadlines.append(record.answered_ms // 1000 + timer_settings.cancel_2xx_race_timeout_s)
     if _ack_deadline(record):
         deadlines.append(_ack_deadline(record))
-    for bits, interval in (
-        (OPTIONS_PING_FLAGS, timer_settings.options_ping_interval_s),
-        (REINVITE_PING_FLAGS, timer_settings.reinvite_ping_interval_s),
-    ):
-        if record.has_flag(bits):
-            deadlines.append(answered_at + ((now - answered_at) // interval + 1) * interval)
-    return min(deadlines) if deadlines else record.next_check_at
+    if record.has_flag(REINVITE_PING_FLAGS):
+        deadlines.append(_next_round_time(record, now, timer_settings.reinvite_ping_interval_s))
+    return min(deadlines) if deadlines else 0

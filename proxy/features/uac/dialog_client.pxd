@@ -14,7 +14,7 @@ cdef class DialogRequest:
     cdef public Party recipient
     cdef public str method
     cdef public object cseq, attempt, content, on_status, on_response, on_undeliverable, on_no_response, digest_client
-    cdef public object next_cseq
+    cdef public object next_cseq, on_accepted
 
 cdef class _RoutedRequest:
     cdef Party recipient

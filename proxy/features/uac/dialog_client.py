@@ -64,6 +64,7 @@ class DialogRequest:
         self.on_undeliverable: Callable[[], None] | None = None  # replaces `on_status` if no address accepts it
         # gets False once the response is overdue, and then True at the timeout, in place of `on_status`
         self.on_no_response: Callable[[bool], None] | None = None
+        self.on_accepted: Callable[[Transaction], None] | None = None  # gets the transaction of a 200 first
         self.attempt = 0  # how often the same request has failed before
         self.digest_client: DigestClient | None = None  # set after a challenge
         self.next_cseq: Callable[[], int] | None = None  # stores the CSeq after a challenge, if its sender tracks it
@@ -246,6 +247,8 @@ class _DialogTransactionUser(UacRequest):
         is_challenge = response.status in AUTH_HEADERS_BY_STATUS and not self.is_finished
         if is_challenge and self.sender._resend_with_credentials(self.request, response, client):
             self.is_finished = True
+        if response.status == STATUS_OK and self.request.on_accepted is not None:
+            self.request.on_accepted(client)
         is_final = response.status >= 200 and (response.status < 300 or not self.is_finished)
         response_handler = self.request.on_response if is_final else None
         if response_handler is not None and response_handler(self._restore_internal_ids(response)):

@@ -52,8 +52,10 @@ from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
 from proxy.features.uac.leg import DEPENDENT_LEGS_FIELD, Legs
 from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
+from proxy.features.uac.repeated_pings import PingRepeater
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
+from proxy.transaction.layer import Transaction
 from proxy.versions.hlc import version_timestamp_ms
 
 DIALOG_GONE_STATUSES = frozenset({408, 481})
@@ -73,6 +75,7 @@ class InDialogSender(ByeSender):
         self.late_answers = LateAnswers(ByeSender(worker, tracker))  # `self` would make a reference cycle
         # 481 responses, by dialog key and `to_caller`
         self.recent_481_responses = RecentlySeenMessages()
+        self._repeater = PingRepeater(worker, tracker, self._send_uncounted_ping, self._on_repeated_ping_status)
 
     def send_due_requests_for_dialog(self, dialog_key: bytes, is_triggered_by_message: bool = False) -> None:
         """Carry out the actions that are due according to the record of the dialog `dialog_key`.
@@ -84,7 +87,7 @@ class InDialogSender(ByeSender):
         continues on this node even if a cluster peer still seems to be handling it.
         """
         dialog = self.load_owned_dialog(dialog_key)
-        if dialog is None:
+        if dialog is None or self._repeater.repeat_round(dialog):
             return
         if not dialog.is_live:
             self._clean_up_ended_call(dialog)
@@ -160,6 +163,8 @@ class InDialogSender(ByeSender):
         """
         pings: list[tuple[Party, str, int]] = []
         if dialog.update(self._allocate_pings, allowed, pings):
+            if allowed is None:
+                self._repeater.on_round_stored(dialog, pings)
             for party, method, cseq in pings:
                 if method == "OPTIONS":
                     self._send_ping(party, cseq, EndReason.PING_TIMEOUT)
@@ -201,11 +206,18 @@ class InDialogSender(ByeSender):
         self._send_due_pings(dialog, allowed)
 
     def _send_ping(self, party: Party, cseq: int, reason: EndReason) -> None:
-        ping = _Ping(self, party, reason)
+        self.worker.counters.add(DIALOG_PINGS, 1)
+        self._send_uncounted_ping(party, cseq, reason)
+
+    def _send_uncounted_ping(self, party: Party, cseq: int, reason: EndReason = EndReason.PING_TIMEOUT) -> None:
+        ping = _Ping(self, party, reason, cseq)
         request = DialogRequest(party, "OPTIONS", cseq, ping.on_status)
         request.on_undeliverable, request.on_no_response = ping.on_undeliverable, ping.on_no_response
-        self.worker.counters.add(DIALOG_PINGS, 1)
+        request.on_accepted = ping.on_accepted
         self.send(request)
+
+    def _on_repeated_ping_status(self, party: Party, status: int) -> None:
+        self._on_party_status(party, EndReason.PING_TIMEOUT, party.dialog.sharing_tag_epoch(), status)
 
     def _refresh_session(self, party: Party, method: str) -> None:
         """Send a session refresh, or a ping by re-INVITE."""
@@ -245,7 +257,7 @@ class InDialogSender(ByeSender):
             if party.dialog.get_optional_field(UNREACHABLE_FIELD):
                 party.update_or_retry(put_unreachable_since, 0)
             if is_witness(party):
-                store_last_seen(party.dialog)
+                self._repeater.store_last_seen(party.dialog)
 
     def _has_missed_phone(self, phone: Party, status: int) -> bool:
         """Return True if the status of a ping may only mean that the phone has yet to reconnect."""
@@ -375,10 +387,13 @@ class InDialogSender(ByeSender):
 class _Ping:
     """The callbacks of one ping or session refresh."""
 
-    def __init__(self, sender: InDialogSender, party: Party, reason: EndReason) -> None:
-        self.sender, self.party, self.reason = sender, party, reason
+    def __init__(self, sender: InDialogSender, party: Party, reason: EndReason, cseq: int = 0) -> None:
+        self.sender, self.party, self.reason, self.cseq = sender, party, reason, cseq
         self.sent_epoch, self.sent_at_ms = party.dialog.sharing_tag_epoch(), sender.worker.wall_ms
         self.is_overdue = False
+
+    def on_accepted(self, client: Transaction) -> None:
+        self.sender._repeater.on_ping_accepted(self.party, self.cseq, client)
 
     def on_status(self, status: int) -> None:
         dialog = self.sender.load_owned_dialog(self.party.dialog.key)

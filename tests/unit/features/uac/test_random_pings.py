@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog import layout
+from proxy.dialog.cseq_shift import note_received_cseq
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.outage import Outage
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
+from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.named_values import encode_pairs
@@ -114,6 +119,60 @@ def test_each_ping_names_its_leg_and_has_a_new_stored_cseq(tmp_path):
         count += len(pings)
     assert count > 2 * SEEDS
     assert not [event for event in calls.world.log.events if event[0] == "error"]
+
+
+def play_many_rounds(calls: RandomCalls, seed: int, has_memory: bool) -> tuple[list, int]:
+    """Return the first copy of each request with the record after its round, and the number of transactions."""
+    calls.random.seed(seed)
+    world, key, trace, seen = calls.world, b"call-%d\0a" % seed, [], set()
+    calls.store_call(key)
+    sender, transaction_count = world.bridged_calls.in_dialog_sender, world.count("tm:UAC_transactions")
+
+    def respond(statuses: tuple[int, ...]) -> None:
+        for request in world.collect_sent_messages():
+            if request.data not in seen:
+                seen.add(request.data)
+                trace.append((request.to, request.data))
+            if status := calls.pick(*statuses):
+                world.deliver(b"SIP/2.0 %d X\r\n" % status + request.data.partition(b"\r\n")[2], request.to)
+
+    for _ in range(6):
+        if calls.pick(False, True) and (dialog := calls.tracker.get_dialog(key)):
+            dialog.callees[0].update(note_received_cseq, calls.random.randrange(50))
+        (sender if has_memory else InDialogSender(world.worker, calls.tracker)).send_due_requests_for_dialog(key)
+        respond((200, 100, 405, 407, 408, 481, 503, 0))
+        world.wait(30)
+        if dialog := calls.tracker.get_dialog(key):
+            trace.append(replace(dialog.record(), version=0, unreachable_since=b"", ended_ms=0))
+    world.wait(40)
+    return trace, world.count("tm:UAC_transactions") - transaction_count
+
+
+def test_repeated_pings_equal_those_of_the_general_code_and_need_no_transaction(tmp_path):
+    worlds, counts = [RandomCalls(tmp_path / name) for name in ("general", "repeating")], [0, 0]
+    for seed in range(SEEDS // 2):
+        (expected, before), (trace, after) = (play_many_rounds(each, seed, each is worlds[1]) for each in worlds)
+        assert trace == expected, seed
+        counts = [counts[0] + before, counts[1] + after]
+    assert counts[1] < 0.7 * counts[0]
+
+
+@pytest.mark.parametrize("status", [0, 100])
+def test_repeated_ping_without_final_response_is_retransmitted(tmp_path, status):
+    calls = RandomCalls(tmp_path / "world")
+    calls.oddity, world, sender = 0, calls.world, calls.world.bridged_calls.in_dialog_sender
+    calls.store_call(b"call\0a")
+    for each_status in (200, 200, status):
+        world.wait(30)
+        sender.send_due_requests_for_dialog(b"call\0a")
+        pings = world.collect_sent_messages()
+        for ping in pings if each_status else ():
+            response = b"SIP/2.0 %d X\r\n" % each_status + ping.data.partition(b"\r\n")[2]
+            world.core.receive_batch([(0, ping.to.sockaddr, 0, response)])
+    assert world.count("tm:UAC_transactions") == 2
+    assert world.wait(0.49) == []
+    assert [each.data for each in world.wait(0.2)] == [each.data for each in pings]
+    assert (world.count("tm:UAC_transactions"), world.count("sipherd:dialog_pings")) == (4, 6)
 
 
 def test_reloaded_interval_applies_to_existing_calls(tmp_path):
