@@ -16,6 +16,7 @@ from proxy.dialog.deferred_messages import (
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import read_created_ms
+from proxy.dialog.inactive_records import scan_inactive_records
 from proxy.dialog.layout import (
     CLEANUP_PENDING_FLAGS,
     FLAG_CDR_WRITE_STARTED,
@@ -220,7 +221,7 @@ class DialogSweep:
         if self.is_dialog_table_nearly_full:
             early_cutoff = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * _VERSION_CLOCK_TICKS_PER_SECOND)
         has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.usable_capacity
-        rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
+        rows, self.tombstone_cursor = scan_inactive_records(table, self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, scanned_payload in rows:
             if not is_record_well_formed(scanned_payload) or not is_dialog_tombstone(scanned_payload):

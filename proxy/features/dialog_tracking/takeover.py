@@ -39,6 +39,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import (
     read_state,
 )
+from proxy.dialog.inactive_records import iter_inactive_records
 from proxy.dialog.outage import Outage
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState
@@ -61,13 +62,11 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
-from proxy.shm.batch_scan import iter_batches
 from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
 
-DIALOGS_PER_SCAN_BATCH: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
 STATE_DELETED: Final = int(DialogState.DELETED)
 # this long after the ring timeout, the caller is assumed to have given up
@@ -297,10 +296,8 @@ class CallSetupFailover:
         The periodic scan of the dialog table (`DialogSweep`) applies and removes them too, but only
         some seconds later.
         """
-        batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
-        stored = [
-            decode_deferred_message(*row) for rows in batches for row in rows if is_deferred_message_record(row[1])
-        ]
+        rows = iter_inactive_records(self.dialog_store.table)
+        stored = [decode_deferred_message(*row) for row in rows if is_deferred_message_record(row[1])]
         for event in sorted(filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE):
             if self.is_call_id_hash_of_this_worker(hash_call_id(event.call_id)):
                 apply_deferred_message_to_dialog(self.dialog_store, event)
@@ -318,12 +315,12 @@ class CallSetupFailover:
         To a caller that already has the response, it is a retransmission (RFC 3261 §17.1.1.2).
         """
         layer, identity = self.worker.transaction_layer, self.worker.server_identity
-        for rows in iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
-            for call in (DialogView(*row) for row in rows if read_state(row[1]) == STATE_DELETED):
-                if self._is_own_recent_failure(call) and (stored := read_stored_failure_response(call)):
-                    socket = call.caller.socket
-                    if socket in identity.listener_by_socket:
-                        layer.send_stateless(*stored, identity.listener_by_socket[socket])
+        rows = iter_inactive_records(self.dialog_store.table)
+        for call in (DialogView(*row) for row in rows if read_state(row[1]) == STATE_DELETED):
+            if self._is_own_recent_failure(call) and (stored := read_stored_failure_response(call)):
+                socket = call.caller.socket
+                if socket in identity.listener_by_socket:
+                    layer.send_stateless(*stored, identity.listener_by_socket[socket])
 
     def _is_own_recent_failure(self, call: DialogView) -> bool:
         """Return True if an ended call failed on this node less than timer H ago, and belongs to this worker."""
@@ -346,8 +343,8 @@ class CallSetupFailover:
         return self.worker.now < self.peer_resync_deadline
 
     def _keys_of_unanswered_calls(self) -> list[bytes]:
-        batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
-        return [key for rows in batches for key, record in rows if read_state(record) <= STATE_EARLY]
+        rows = iter_inactive_records(self.dialog_store.table)
+        return [key for key, record in rows if read_state(record) <= STATE_EARLY]
 
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
