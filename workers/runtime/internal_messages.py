@@ -7,6 +7,7 @@ so the sender must tolerate the loss or retry. Every loss is logged and counted.
 from __future__ import annotations
 
 import enum
+import marshal
 import threading
 import time
 from collections import deque
@@ -68,12 +69,24 @@ class InternalMessage(enum.IntEnum):
     TRACES_CHANGED = 25  # tracing was started or stopped: reread the tracer's shared page
     POLICY_EVENT = POLICY_EVENT_MESSAGE_TYPE  # for an `on_event` handler, in the webhook's JSON
     DIALOG_TIMER_EXPIRED = 5  # a timer is due in the dialog with this key
+    ROUTINE_DIALOGS_DUE = 70  # the same for pings and media releases, which may wait: the result of `encode_keys`
     CALL_PICKUP = CALL_PICKUP_IPC_TYPE  # call pickup: add a branch to a ringing call
     # like DIALOG_TIMER_EXPIRED, but sent by another worker for bridged legs
     BRIDGED_LEG_WORK_DUE = BRIDGED_LEG_ACTION_DUE_IPC_TYPE
     CALLS_ADOPTED = 50  # the storage process has loaded another node's calls
     CHECK_MEDIA = 57  # ask the media relay of a call, and move the call if necessary
     PING_DIALOG = 15  # ping both legs of the dialog with this key
+
+
+def encode_keys(keys: list[bytes]) -> bytes:
+    """Return the payload of a message about several records. Its format is the same in every version of Python."""
+    return marshal.dumps(keys, 2)
+
+
+def decode_keys(payload: bytes) -> list[bytes]:
+    """Return the keys that `encode_keys` was given."""
+    keys: list[bytes] = marshal.loads(payload)
+    return keys
 
 
 def send_internal_message(process_context: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
@@ -173,7 +186,10 @@ class WorkerMessageBatch:
 
     def add(self, call_id: bytes, payload: bytes) -> None:
         """Queue a message for the worker that owns a Call-ID."""
-        worker = worker_index_for_call(self._process_context, hash_call_id(call_id))
+        self.add_for_worker(worker_index_for_call(self._process_context, hash_call_id(call_id)), payload)
+
+    def add_for_worker(self, worker: int, payload: bytes) -> None:
+        """Queue a message for the worker with this index."""
         inbox = self._inboxes_to_wake[worker] = get_worker_inbox(self._process_context, worker)
         if not inbox.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, self._prefix + payload):
             count_lost_message(self._process_context)

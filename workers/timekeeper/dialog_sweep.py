@@ -9,6 +9,7 @@ dialog is removed once its CDR has been written.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
 
@@ -17,19 +18,23 @@ import orjson
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import add_gateway_durations, awaits_media_statistics
-from proxy.dialog.layout import BYE_PENDING_FLAGS
+from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING, FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.pending_byes import may_phone_reconnect
 from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
+from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
+from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch
+from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch, encode_keys
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
 _CDR_WRITE_RETRY_DELAY_S: Final = 5  # retry delay after a failed CDR write
 _ENDED_DIALOG_BYTES_PER_CDR_WRITE: Final = 1 << 17  # some 300 calls
+_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
+_URGENT_FLAGS = BYE_PENDING_FLAGS | FLAG_GATEWAY_BYE_PENDING | FLAG_END_REQUESTED | FLAG_HAS_BRIDGE_STATE
 
 
 class DialogExpirySweep(DialogSweep):
@@ -51,6 +56,8 @@ class DialogExpirySweep(DialogSweep):
         self._event_history_writer = history
         self._process_context = process_context
         self._timer_messages = WorkerMessageBatch(process_context, InternalMessage.DIALOG_TIMER_EXPIRED)
+        self._routine_messages = WorkerMessageBatch(process_context, InternalMessage.ROUTINE_DIALOGS_DUE)
+        self._routine_dialogs: list[Dialog] = []
         self._log = process_context.log
         self._dialog_store = tracker.store
         self._cdr_file = file
@@ -66,7 +73,25 @@ class DialogExpirySweep(DialogSweep):
 
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an expired timer of a live dialog by notifying the worker that owns the call."""
-        self._timer_messages.add(dialog.call_id, dialog.key)
+        is_urgent = dialog.has_flag(_URGENT_FLAGS) or 0 < dialog.timeout_at <= self._dialog_store.wall
+        if is_urgent or dialog.state == _AWAITING_ACK:
+            self._timer_messages.add(dialog.call_id, dialog.key)
+        else:
+            self._routine_dialogs.append(dialog)
+
+    def _report_routine_dialogs(self) -> None:
+        """Send each worker one message with its dialogs whose pings or media releases are due."""
+        dialogs, self._routine_dialogs, tables = self._routine_dialogs, [], self._process_context.tables
+        if tables.worker_table.draining_slots():  # they may be of version 1.1, which lacks that message
+            for dialog in dialogs:
+                self._timer_messages.add(dialog.call_id, dialog.key)
+            return
+        shards, keys_by_worker = tables.worker_by_call_id_shard, defaultdict(list)
+        for dialog in dialogs:
+            keys_by_worker[shards.owning_worker(hash_call_id(dialog.call_id))].append(dialog.key)
+        for worker, keys in keys_by_worker.items():
+            self._routine_messages.add_for_worker(worker, encode_keys(keys))
+        self._routine_messages.wake_workers()
 
     def send_byes_and_release_media(self, dialog: Dialog) -> None:
         """Tell the worker that owns an ended call to send any pending BYEs, release the media
@@ -94,6 +119,8 @@ class DialogExpirySweep(DialogSweep):
         """Write the queued CDRs once enough have accumulated to justify a disk sync, then yield the
         CPU. Called after each batch of the dialog scan.
         """
+        if self._routine_dialogs:
+            self._report_routine_dialogs()
         self._timer_messages.wake_workers()
         if self._event_history_writer is not None:
             self._event_history_writer.replicate_answered_call_events()

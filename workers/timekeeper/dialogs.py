@@ -7,7 +7,6 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE
 from proxy.limits.counters import PROCESS_RESTARTS
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
@@ -24,9 +23,7 @@ from workers.timekeeper.outage_check import OutageCheck
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
 
-# sweep rate: a large table is swept less often than a small one
-_DIALOGS_SCANNED_PER_SECOND: Final = 20_000
-MAX_SWEEP_INTERVAL_S: Final = 5.0
+_MAX_TOMBSTONE_BATCHES_PER_SECOND: Final = 100  # while the table is nearly full
 _MAX_CLEANUP_BATCHES_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 # Stale profile members are left by crashes, so they are searched for at the full rate only for a while after one.
 _QUIET_PROFILE_BATCHES_PER_SECOND: Final = 2
@@ -117,8 +114,6 @@ class DialogMaintenance:
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
         chunk_count = _MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1
         if is_sweep_due and now >= self._next_sweep_at:
-            period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / _DIALOGS_SCANNED_PER_SECOND)
-            self._next_sweep_at = now + period_s
             self._expiry_sweep.process_due_dialogs()
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
             replicated_version = self._cluster_state.replication_watermark()
@@ -128,8 +123,8 @@ class DialogMaintenance:
                     purge_version,
                     persisted_deletions_watermark(self._process_context.tables.storage_status.read(), DIALOGS_TABLE_ID),
                 )
-            max_batches = _DIALOGS_SCANNED_PER_SECOND // TOMBSTONE_BATCH_SIZE
-            for _ in range(max_batches if self._expiry_sweep.is_dialog_table_nearly_full else chunk_count):
+            is_nearly_full = self._expiry_sweep.is_dialog_table_nearly_full
+            for _ in range(_MAX_TOMBSTONE_BATCHES_PER_SECOND if is_nearly_full else chunk_count):
                 self._expiry_sweep.sweep_tombstones(purge_version, replicated_version)
                 self._process_context.heartbeat_and_yield_cpu()
                 if self._expiry_sweep.tombstone_cursor == 0:

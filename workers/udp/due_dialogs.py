@@ -1,40 +1,82 @@
-"""Spreads the work that the timekeeper requests for dialogs over several iterations of the event loop.
+"""Schedules a worker's work on the dialogs whose timers have expired.
 
-A sweep reports the pings and ended calls of a whole second at once. A new call would otherwise wait for all of them.
+A sweep reports the pings and ended calls of a whole second at once. They are spread over the next second, in slices
+between which the worker reads its sockets, so that a new call never waits for all of them.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from math import ceil
 from typing import TYPE_CHECKING, Final
 
+from proxy.transaction.timers import TimerOwner
+from workers.runtime.internal_messages import decode_keys
+
 if TYPE_CHECKING:
+    from proxy.shm.table import SharedHashTable
     from workers.udp.event_loop import WorkerEventLoop
 
-_DIALOGS_PER_SLICE: Final = 12
-_MAX_WAITING_DIALOGS: Final = 512  # further ones are handled at once, so that a busy worker keeps up
+_BURST_INTERVAL_S: Final = 0.05
+_BURSTS_PER_SWEEP: Final = 16  # the last one must precede the next sweep
+_MIN_DIALOGS_PER_BURST: Final = 64  # smaller bursts would cost more wake-ups than they save delay
+_MIN_DIALOGS_PER_SLICE: Final = 16
+_MAX_DIALOGS_PER_SLICE: Final = 256
 
 
-class DueDialogs:
-    """The keys of the dialogs that wait for `handler`. The next sweep repeats any that a crash has lost."""
+class DueDialogs(TimerOwner):
+    """The keys of the dialogs that wait for `handler`.
 
-    def __init__(self, loop: WorkerEventLoop, handler: Callable[[bytes], None]) -> None:
-        self._loop, self._handler = loop, handler
-        self._keys: OrderedDict[bytes, None] = OrderedDict()
+    Each is queued once, so the table's capacity limits the queues. The next sweep repeats any that a crash has lost.
+    """
 
-    def add(self, key: bytes) -> None:
-        """Queue a dialog, unless it is waiting already."""
-        if len(self._keys) >= _MAX_WAITING_DIALOGS:
-            self._handler(key)
-            return
-        self._keys[key] = None
+    def __init__(self, loop: WorkerEventLoop, table: SharedHashTable, handler: Callable[[bytes], None]) -> None:
+        self._loop, self._table, self._handler = loop, table, handler
+        self._urgent: OrderedDict[bytes, None] = OrderedDict()
+        self._routine: OrderedDict[bytes, None] = OrderedDict()
+        self._released_count = 0  # of the routine dialogs, which may be handled now
+        self._remaining_bursts = 0
+        self._has_timer = False
+        self._slice_size = _MIN_DIALOGS_PER_SLICE
+
+    def add_urgent(self, key: bytes) -> None:
+        """Queue a dialog before all routine work."""
+        self._urgent[key] = None
+        self._loop.background_steps[self] = self._run_slice
+
+    def add_routine(self, encoded_keys: bytes) -> None:
+        """Queue dialogs that may wait for up to a second."""
+        self._routine.update(dict.fromkeys(decode_keys(encoded_keys)))
+        self._remaining_bursts = _BURSTS_PER_SWEEP
+        if not self._has_timer:
+            self._release_burst(self._loop.worker.now)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Release the next burst. The slices grow while a busy worker does not finish its bursts in time."""
+        size = 2 * self._slice_size if self._released_count else self._slice_size // 2
+        self._slice_size = min(max(size, _MIN_DIALOGS_PER_SLICE), _MAX_DIALOGS_PER_SLICE)
+        self._release_burst(now)
+
+    def _release_burst(self, now: float) -> None:
+        waiting_count = len(self._routine) - self._released_count
+        share = max(ceil(waiting_count / max(self._remaining_bursts, 1)), _MIN_DIALOGS_PER_BURST)
+        self._released_count += min(share, waiting_count)
+        self._remaining_bursts -= 1
+        self._has_timer = share <= waiting_count
+        if self._has_timer:
+            self._loop.transaction_layer.timers.start(now, _BURST_INTERVAL_S, self, 0)
         self._loop.background_steps[self] = self._run_slice
 
     def _run_slice(self) -> bool:
-        for _ in range(min(len(self._keys), _DIALOGS_PER_SLICE)):
+        keys = [self._urgent.popitem(last=False)[0] for _ in range(min(len(self._urgent), self._slice_size))]
+        routine_count = min(self._released_count, self._slice_size - len(keys))
+        keys += [self._routine.popitem(last=False)[0] for _ in range(routine_count)]
+        self._released_count -= routine_count
+        self._table.prefetch(keys)
+        for key in keys:
             try:
-                self._handler(self._keys.popitem(last=False)[0])
+                self._handler(key)
             except Exception as error:  # noqa: BLE001 - one call must not delay the others
                 self._loop.proxy_core.log_internal_error(error)
-        return bool(self._keys)
+        return bool(self._urgent or self._released_count)

@@ -459,8 +459,10 @@ class UdpWorker:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
         tracker = self.worker_context.dialog_tracker
         if tracker is not None:
-            handlers, message_type = self.worker_context.internal_message_handlers, InternalMessage.DIALOG_TIMER_EXPIRED
-            handlers[message_type] = DueDialogs(self.loop, handlers[message_type]).add
+            handlers = self.worker_context.internal_message_handlers
+            due = DueDialogs(self.loop, tracker.store.table, handlers[InternalMessage.DIALOG_TIMER_EXPIRED])
+            handlers[InternalMessage.DIALOG_TIMER_EXPIRED] = due.add_urgent
+            handlers[InternalMessage.ROUTINE_DIALOGS_DUE] = due.add_routine
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(partial(self.dialog_state_logger.enable_if_debug_level, tracker))
         if (profiles := self.process_context.tables.dialog_profiles) is not None:

@@ -36,7 +36,7 @@ from tests.support.workers.expiring_records import put
 from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
-from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.internal_messages import InternalMessage, encode_keys
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.metric_samples import load_metric_samples
 from workers.settings.cluster import ClusterSettings
@@ -246,16 +246,18 @@ def test_due_call_is_handed_to_its_worker(node):
 
 
 @pytest.mark.parametrize(
-    ("flag", "timeout_s"),
+    ("flag", "timeout_s", "is_urgent"),
     [
-        (BYE_PENDING_FLAGS, DialogTimerSettings().reconnect_grace_s + BYE_RECHECK_INTERVAL_S),
-        (FLAG_USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S),
+        (BYE_PENDING_FLAGS, DialogTimerSettings().reconnect_grace_s + BYE_RECHECK_INTERVAL_S, True),
+        (FLAG_USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S, False),
     ],
 )
-def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
+def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s, is_urgent):
     dialog = node.ended(flag)
     assert [node.tick(seconds) for seconds in (3, timeout_s - 1)] == [1, 1]
-    assert node.worker_messages() == [bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + dialog.key] * 2
+    urgent = bytes([InternalMessage.DIALOG_TIMER_EXPIRED]) + dialog.key
+    routine = bytes([InternalMessage.ROUTINE_DIALOGS_DUE]) + encode_keys([dialog.key])
+    assert node.worker_messages() == [urgent if is_urgent else routine] * 2
     assert node.tick(timeout_s) == 0
 
 

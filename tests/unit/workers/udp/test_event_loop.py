@@ -31,7 +31,6 @@ from tests.support.workers.transaction_user import Caller
 from workers.system.wakeups import ChangeLogNotifier
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallToWorkerDispatcher
-from workers.udp.due_dialogs import DueDialogs
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.loop_io import BatchSocket, Poller
 
@@ -536,17 +535,3 @@ def test_background_work_gets_one_step_per_iteration_without_sleep(loop):
         loop.run_iteration()
         states.append((len(remaining), loop.poll_timeout_s() > 0))
     assert states == [(1, False), (0, True), (0, True)]
-
-
-def test_due_dialogs_are_handled_once_each_in_slices_unless_too_many_wait(loop):
-    handled, keys = [], [b"%d" % number for number in range(600)]
-    due = DueDialogs(loop, handled.append)
-    for key in (*keys[:100], *keys):
-        due.add(key)
-    assert handled == keys[512:]
-    handled.clear()
-    loop.run_iteration()
-    assert handled == keys[:12]
-    while loop.poll_timeout_s() == 0:
-        loop.run_iteration()
-    assert handled == keys[:512]
