@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Iterator
 from functools import partial
@@ -19,6 +20,7 @@ from tests.process.cluster_harness import Pair, ServerFactory, has_binding, star
 from tests.support.servers.process_harness import Server, wait_for
 from tests.support.servers.push_service import App
 from tests.support.servers.stream_phone import StreamPhone
+from workers.control.reload import reload_server
 
 pytestmark = pytest.mark.compiled
 
@@ -170,7 +172,7 @@ def describe_clusters(nodes: dict[int, Server]) -> str:
     return "".join(f"node {n}: {server.ctl('cluster_status')}\n" for n, server in nodes.items())
 
 
-def test_calls_between_two_sites_with_a_pair_each(make_server):
+def test_calls_between_two_pairs_of_which_one_is_added_by_a_reload(make_server):
     pair = Pair(make_server)
     partner = {1: 2, 2: 1, 3: 4, 4: 3}
     nodes = {}
@@ -182,10 +184,16 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
         cluster = f"[cluster]\nid = {1 if number < 3 else 2}\n"
         nodes[number].config_path.write_text(text.replace("[cluster]\n", cluster, 1))
     fill_in_ports(nodes, {})
+    complete = {each: each.config_path.read_text() for each in (nodes[1], nodes[2])}
+    for each, text in complete.items():
+        each.config_path.write_text(re.sub(r', (3 = .*"|"[0-9.:]+" = \[3, 4\]) }', " }", text))
     for each in nodes.values():
         each.launch()
     for each in nodes.values():
         wait_for(lambda each=each: " running " in each.log)
+    for each, text in complete.items():
+        each.config_path.write_text(text)
+        assert "cluster.further" in reload_server(each.runtime_dir).changed
     for each in nodes.values():
         assert wait_until(partial(is_synced_with_all_nodes, each), RESYNC_S, 0.1), describe_clusters(nodes) + each.log
     with (

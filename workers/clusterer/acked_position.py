@@ -38,7 +38,8 @@ class AckedPositionPublisher:
     def __init__(self, topology: ClusterTopology) -> None:
         self._ring = topology.process_context.tables.change_ring
         self._clusters: list[_ClusterProgress] = []
-        if topology.process_context.config.cluster.has_several_active_nodes:
+        settings = topology.process_context.config.cluster
+        if settings.anycast or any(each.homes for each in settings.clusters):  # a reload may add the other homes
             topology.cluster_created_callbacks.append(self._on_cluster_created)
 
     def _on_cluster_created(self, cluster: Cluster) -> None:

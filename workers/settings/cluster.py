@@ -211,8 +211,8 @@ class ClusterMembershipSettings(SettingsSection):
         RELOADABLE,
     ] = Field(default={})
     """SIP addresses, each with the nodes whose registered phones are reached through it; see
-    docs/ha-data-centres.md#routing-calls-through-the-phones-home-site. A reload can change the nodes, but not the
-    addresses.
+    docs/ha-data-centres.md#routing-calls-through-the-phones-home-site. A reload can change the entries, but cannot
+    add the first or remove the last.
     """
 
     @model_validator(mode="after")
@@ -362,8 +362,8 @@ class ClusterSettings(ClusterMembershipSettings):
 
     @property
     def has_sites(self) -> bool:
-        """True if `homes` names several SIP addresses in a cluster that does not replicate dialogs."""
-        return any(len(x.homes) > 1 and x.contents is not None and "dialogs" not in x.contents for x in self.clusters)
+        """True if `homes` is set in a cluster that does not replicate dialogs. A reload may add the other sites."""
+        return any(x.homes and x.contents is not None and "dialogs" not in x.contents for x in self.clusters)
 
     @property
     def has_several_active_nodes(self) -> bool:

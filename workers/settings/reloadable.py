@@ -31,7 +31,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         for section, reloadable in RELOADABLE_SETTINGS.items()
     }
     values["node"]["secret"] = find_secret_in_use(config.node)
-    # Nodes can join any cluster, but the addresses in `homes` determine tables and features.
+    # Nodes can join any cluster, but whether it has `homes` determines the size of a table.
     clusters = zip(
         (config.cluster, *config.cluster.further), (values["cluster"], *values["cluster"]["further"]), strict=True
     )
@@ -92,7 +92,7 @@ def _name_as_written(section: str, name: str, config: Config) -> str:
 
 def _setting_changed(name: str, old: Any, new: Any, section: object) -> bool:
     if name == "homes":
-        return bool(old.keys() != new.keys())
+        return bool(old) != bool(new)
     return _value_changed(old, new, getattr(section, name))
 
 

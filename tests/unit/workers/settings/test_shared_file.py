@@ -70,17 +70,18 @@ def test_missing_address_is_told_from_a_mistake(load, host, may_appear):
     assert isinstance(error.value, UnavailableAddressError) == may_appear
 
 
-def test_reload_can_add_a_node_but_no_home_address(load):
+def test_reload_can_add_nodes_and_homes_but_not_remove_the_last_home(load):
     def build(nodes, address="10.0.0.1"):
         peers = ", ".join(f'{node} = "tcp://127.0.0.{node}"' for node in nodes)
-        homes = f'homes = {{ "{address}" = {nodes} }}'
+        homes = f'homes = {{ "{address}" = {nodes} }}' if address else "homes = {}"
         return load(
             f"[node]\nid = 2\n{CLUSTER}{homes}\nfurther = [{{ id = 2, contents = [], peers = {{ {peers} }}, {homes} }}]"
         )
 
     running = restart_only_settings(build([2, 3]))
     assert not restart_required_errors(running, build([2, 3, 4]))
-    assert len(restart_required_errors(running, build([2, 3], "10.0.0.2"))) == 2
+    assert not restart_required_errors(running, build([2, 3], "10.0.0.2"))
+    assert len(restart_required_errors(running, build([2, 3], ""))) == 2
 
 
 def test_watched_name_keeps_its_address_until_dns_has_only_others():
