@@ -3,6 +3,7 @@
     python -m loadtests.speed.ordinary_day
     python -m loadtests.speed.ordinary_day --kamailio kamailio,/srv/trixie
     python -m loadtests.speed.ordinary_day --phones 10000 --ramp 30 --windows 2 --seconds 30
+    python -m loadtests.speed.ordinary_day --pairs 1 --kamailio=
 
 All servers run at the same time in a private network namespace, and are measured in the same windows.
 loadtests/README.md describes the traffic and the method. Exit status: 1 if the regression limit is exceeded,
@@ -31,6 +32,7 @@ from loadtests.machine.processes import process_tree_pids
 from loadtests.nodes.servers import PROJECT_ROOT, wait_until
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed.ordinary_day.measurement import summarize, take_sample
+from loadtests.speed.ordinary_day.pairs import PairProvider
 from loadtests.speed.ordinary_day.population import PING_INTERVAL_S, RING_S, Traffic
 from loadtests.speed.ordinary_day.providers import KamailioProvider, Provider, SipherdProvider
 
@@ -45,6 +47,7 @@ def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provide
     providers: list[Provider] = []
     if not args.without_sipherd:
         providers.append(SipherdProvider(traffic, directory / "sipherd", PROJECT_ROOT, "sipherd"))
+    providers += (PairProvider(traffic, directory / f"pair-{n}", n, args.pairs) for n in range(1, args.pairs + 1))
     if args.sipherd:
         providers.append(SipherdProvider(traffic, directory / "other", Path(args.sipherd).resolve(), args.sipherd))
     for number, program in enumerate(filter(None, args.kamailio.split(","))):
@@ -62,7 +65,7 @@ def _wait_for_all_phones(providers: Sequence[Provider], state: str, count: Calla
 def _confine_to_one_core(providers: Sequence[Provider]) -> None:
     """Run the servers on the first core, and their phones, databases and relays on the others."""
     first_core, *other_cores = sorted(os.sched_getaffinity(0))
-    servers = {pid for provider in providers for pid in process_tree_pids(provider.server.pid)}
+    servers = {pid for provider in providers for pid in provider.list_pids()}
     for pid in {*process_tree_pids(os.getpid()), *servers}:
         for thread in Path(f"/proc/{pid}/task").glob("*"):
             with suppress(ProcessLookupError):
@@ -73,7 +76,9 @@ def _reach_steady_state(providers: Sequence[Provider], is_one_core: bool, cleanu
     for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
         provider.start(cleanup)
     _wait_for_all_phones(providers, "registered", lambda provider: provider.population.report()["registered"])
-    _wait_for_all_phones(providers, "in the database", Provider.count_location_rows)
+    _wait_for_all_phones(
+        providers, "in the database", lambda x: x.count_location_rows() - x.binding_count + x.traffic.phones
+    )
     if is_one_core:
         _confine_to_one_core(providers)
     for provider in providers:
@@ -110,7 +115,13 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
 
 
 def _print_table(report: LoadTestJsonReport) -> None:
-    costs = ("CPU, % of a core", "sipherd's ratio to it", "Memory, MB", "MariaDB, % of a core")
+    costs = (
+        "CPU, % of a core",
+        "sipherd's ratio to it",
+        "Its standby, % of a core",
+        "Memory, MB",
+        "MariaDB, % of a core",
+    )
     lines = [["Server", *costs, "INVITE delay, ms: median, p99", "Problems"]]
     for result in report["servers"]:
         windows = {name: result[f"{name}_by_window"] for name in ("cpu_percent", "ratio")}
@@ -118,6 +129,7 @@ def _print_table(report: LoadTestJsonReport) -> None:
             [
                 result["server"],
                 *(format_with_range(result[name], (min(each), max(each)), "{:.2f}") for name, each in windows.items()),
+                f"{sum(result['standby_cpu_percent_by_process'].values()):.2f}",
                 f"{result['memory_mb']:,.0f}",
                 f"{result['database_cpu_percent']:.1f}",
                 f"{result['p50_ms']:.2f}, {result['p99_ms']:.1f}",
@@ -133,6 +145,7 @@ def main() -> int:
         phones=100_000,
         rate=(0.0, f"calls per second; by default one per {_PHONES_PER_CPS:,} phones"),
         ramp=(90.0, "seconds in which the calls build up; a multiple of 30 spreads their pings evenly"),
+        pairs=(0, "also run so many pairs of sipherd, each with this traffic, that share registrations and limits"),
         windows=6,
         seconds=(60.0, "duration of a window"),
         kamailio=("kamailio", "programs or chroot directories, separated by commas; empty for none"),

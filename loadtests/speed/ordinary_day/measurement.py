@@ -26,18 +26,20 @@ class Sample:
     at: float
     cpu_s_by_pid: dict[int, float]
     wakeups_by_pid: dict[int, int]
+    standby_cpu_s_by_pid: dict[int, float]
     database_cpu_s: float
     phones: dict[str, float]  # see `Population.report`
 
 
 def take_sample(provider: Provider) -> Sample:
     """Read the counters of a provider's processes and phones."""
-    pids = processes.process_tree_pids(provider.server.pid)
+    pids = provider.list_pids()
     assert provider.database.process is not None
     return Sample(
         time.monotonic(),
         {pid: processes.process_cpu_seconds(pid) for pid in pids},
         {pid: processes.count_wakeups(pid) for pid in pids},
+        {pid: processes.process_cpu_seconds(pid) for pid in provider.list_standby_pids()},
         processes.tree_cpu_seconds(provider.database.process.pid),
         provider.population.report(),
     )
@@ -70,6 +72,10 @@ def summarize(provider: Provider, samples: Sequence[Sample]) -> dict[str, Any]:
             }
             for pid, cpu_s in last.cpu_s_by_pid.items()
         ],
+        "standby_cpu_percent_by_process": {
+            processes.process_title(pid).partition(" (")[0]: 100 * (cpu_s - first.standby_cpu_s_by_pid[pid]) / seconds
+            for pid, cpu_s in last.standby_cpu_s_by_pid.items()
+        },
         "problems": [*_check_traffic(provider, first, last), *_check_records(provider)],
     }
 
@@ -96,8 +102,8 @@ def _check_records(provider: Provider) -> Iterator[str]:
         yield f"{cdr_count} CDRs for {phones['ended']} ended calls"
     calls = phones["answered"] - phones["ended"] + RING_S * traffic.calls_per_second
     yield from _check_count("relay sessions", sum(relay.count_sessions() for relay in provider.relays), calls)
-    if (row_count := provider.count_location_rows()) != traffic.phones:
-        yield f"{row_count} location rows for {traffic.phones} phones"
+    if (row_count := provider.count_location_rows()) != provider.binding_count:
+        yield f"{row_count} location rows for {provider.binding_count} phones"
     refreshes = min(phones["registered"] - traffic.phones, traffic.phones)
     unwritten = refreshes - provider.count_location_rows(MIN_REFRESH_CSEQ)
     if unwritten > _MAX_WRITE_BACK_DELAY_S * traffic.expected_rates["registered"]:

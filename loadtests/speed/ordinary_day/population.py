@@ -11,7 +11,6 @@ from typing import Final
 from loadtests.comparison.cases import E164_PREFIX
 from loadtests.comparison.rounds import LoadFailed
 from loadtests.nodes.servers import PASSWORD, Server
-from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 from loadtests.phones.load_generator import compile_load_generator
 
 PING_INTERVAL_S: Final = 30  # of NAT keepalives and of in-dialog pings
@@ -53,12 +52,12 @@ class Traffic:
 class Population:
     """The phones and carriers of one server. The phones begin to register at once."""
 
-    def __init__(self, server: Server, port: int, traffic: Traffic) -> None:
+    def __init__(self, server: Server, port: int, traffic: Traffic, user_prefix: str) -> None:
         self._server = server
         options = (
             *("-t", f"{server.host}:{server.port}", "-T", f"{server.host}:{server.tcp_port + 1}", "-f", port),
             *("-u", traffic.phones, "-r", traffic.calls_per_second, "-s", traffic.ramp_s),
-            *("-U", SUBSCRIBER_NUMBER_PREFIX, "-n", E164_PREFIX, "-a", PASSWORD),
+            *("-U", user_prefix, "-n", E164_PREFIX, "-a", PASSWORD),
         )
         command = [compile_load_generator("population"), *options]
         self._process = subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE)

@@ -15,6 +15,7 @@ from typing import Final
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import find_free_port, unique_loopback_address
+from loadtests.machine.processes import process_tree_pids
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, PASSWORD, Kamailio, Server, Sipherd
 from loadtests.nodes.setups import settings
@@ -40,6 +41,8 @@ class Provider:
 
     def __init__(self, traffic: Traffic, directory: Path) -> None:
         self.traffic, self.directory = traffic, directory
+        self.user_prefix, self.binding_count = settings.SUBSCRIBER_NUMBER_PREFIX, traffic.phones
+        self.sip_port: int | None = None
         self.party_port = find_free_port()
         self.north, self.south, self.voicemail = (f"127.0.0.{host}:{self.party_port}" for host in (2, 3, 4))
         (directory / "db").mkdir(parents=True)
@@ -58,31 +61,42 @@ class Provider:
         cleanup.callback(self.database.stop)
         self.database.start()
         self._create_tables()
-        self._insert_subscribers()
+        self._insert_subscribers(_DATABASE)
         for relay in self.relays:
             cleanup.enter_context(relay)
         generate_certificate(self.directory)
+        self._start_servers(cleanup)
+        self.population = Population(self.server, self.party_port, self.traffic, self.user_prefix)
+        cleanup.callback(self.population.stop)
+
+    def _start_servers(self, cleanup: ExitStack) -> None:
         self.server = self._configure_server(find_free_port(2))
         cleanup.callback(self.server.kill_all_processes)
         self.server.start()
-        self.population = Population(self.server, self.party_port, self.traffic)
-        cleanup.callback(self.population.stop)
+
+    def list_pids(self) -> list[int]:
+        """Return the processes of the node that serves."""
+        return list(process_tree_pids(self.server.pid))
+
+    def list_standby_pids(self) -> list[int]:
+        """Return the processes of the standby, if there is one."""
+        return []
 
     def count_location_rows(self, min_cseq: int = 0) -> int:
         """Return the number of bindings in the database."""
         return int(self.database.execute_sql(f"SELECT COUNT(*) FROM location WHERE cseq >= {min_cseq}", _DATABASE))
 
-    def _insert_subscribers(self) -> None:
+    def _insert_subscribers(self, database: str) -> None:
         rows = []
         for number in range(self.traffic.phones):
-            user = f"{settings.SUBSCRIBER_NUMBER_PREFIX}{number}"
+            user = f"{self.user_prefix}{number}"
             a1 = f"{user}:{DOMAIN}:{PASSWORD}".encode()
             hashes = (hashlib.new(name, a1).hexdigest() for name in self.ha1_algorithm_by_column.values())
             rows.append(repr((user, DOMAIN, *hashes)))
         insert = f"INSERT INTO subscriber (username, domain, {', '.join(self.ha1_algorithm_by_column)}) VALUES"
         statements = [f"{insert} {','.join(rows[at : at + 10_000])}" for at in range(0, len(rows), 10_000)]
-        statements.append(f"GRANT ALL ON {_DATABASE}.* TO 'load'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}'")
-        self.database.execute_sql(";\n".join(statements), _DATABASE)
+        statements.append(f"GRANT ALL ON {database}.* TO 'load'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}'")
+        self.database.execute_sql(";\n".join(statements), database)
 
     def _create_tables(self) -> None:
         raise NotImplementedError
@@ -104,9 +118,9 @@ class SipherdProvider(Provider):
         self.database.prepare_empty_database(_DATABASE)
 
     def _configure_server(self, tcp_port: int) -> Server:
-        server = Sipherd(self.directory)
+        server = Sipherd(self.directory, self.sip_port)
         server.tcp_port, server.source_root = tcp_port, self._source_root
-        phones, calls = self.traffic.phones * 5 // 4, 2 * self.traffic.concurrent_calls
+        phones, calls = self.binding_count * 5 // 4, 2 * self.traffic.concurrent_calls
         text = settings.tutorial_file("toml").replace("203.0.113.2", self.south).replace('"tls.', '"server.')
         for pattern, replacement in {
             "^secret = .*": 'secret = "load-and-end-to-end-tests-0001"',
