@@ -351,6 +351,8 @@ class CallSetupFailover:
             try:
                 dialog = self.call_tracker.dialog_tracker.get_dialog(key)
                 state = self._stored_invite_if_resumable_here(dialog)
+                if dialog is not None and state is None:
+                    self._expire_if_overdue(dialog)
                 if dialog is None or state is None or not self._is_node_responsible(dialog, state):
                     continue
                 if dialog.created_ms < Outage(self.dialog_store.table).lost_setups_before_ms:
@@ -367,6 +369,22 @@ class CallSetupFailover:
                     self.ring_deadline_by_adopted_call[key] = deadline_ms
             except Exception as error:  # noqa: BLE001 - one bad call must not stop the others
                 self.proxy_core.log_internal_error(error)
+
+    def _expire_if_overdue(self, dialog: Dialog) -> None:
+        """Have the sweep end a call that is too old to be resumed, which would hold its channels for minutes."""
+        state = load_pending_invite_state(dialog)
+        if state is None or state.listener == LISTENER_ID_FOR_OWN_REQUESTS or not self._is_overdue(state):
+            return
+        if (
+            self._is_node_responsible(dialog, state)
+            and self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id))
+            and self.worker.transaction_layer.get_server_transaction(parse(state.invite)) is None
+        ):
+            dialog.update(_expire_setup)
+
+    def _is_overdue(self, state: CallSetupState) -> bool:
+        deadline_ms = state.branches[-1].ring_deadline_ms if state.branches else 0
+        return 0 < deadline_ms < self.worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
 
     def take_over_on_response_or_cancel(
         self, message: Message, raw_message: bytes, source: Address, listener: int
@@ -486,8 +504,7 @@ class CallSetupFailover:
             return state if state.listener == LISTENER_ID_FOR_OWN_REQUESTS else None
         if dialog.next_check_at <= worker.wall:
             return None
-        is_overdue = 0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - _MAX_RING_TIMEOUT_OVERRUN_MS
-        if is_overdue or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:
+        if self._is_overdue(state) or state.owner_changes_since_last_update >= MAX_TAKEOVERS_PER_CALL:
             return None
         listener_count = len(worker.server_identity.listeners)
         return state if all(branch.listener < listener_count for branch in state.branches) else None
@@ -519,6 +536,11 @@ class CallSetupFailover:
             return dialog.owner_node == self.own_node_and_pid[0]  # also after adopting its row
         tag = dialog.sharing_tag
         return cluster.is_this_node_responsible_for_record(tag, node)
+
+
+def _expire_setup(dialog: Dialog) -> bool:
+    is_waiting, dialog.next_check_at = dialog.next_check_at > dialog.store.wall, dialog.store.wall
+    return is_waiting and dialog.state <= STATE_EARLY
 
 
 def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:

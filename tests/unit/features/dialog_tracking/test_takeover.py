@@ -275,3 +275,14 @@ def test_only_the_responsible_worker_resends_a_final_response(node: Node, obstac
     node.takeover.resend_final_responses()
     resent = [(each.data, each.to) for each in node.advance(0)]
     assert resent == ([] if obstacle else [(failure.data, failure.to)])
+
+
+@pytest.mark.parametrize(("outage_s", "is_expired"), [(20, False), (120, True)])
+@pytest.mark.parametrize("is_active", [True, False])
+def test_call_that_rang_out_during_an_outage_is_left_to_the_next_sweep(node: Node, outage_s, is_expired, is_active):
+    node.ring("bob")
+    node.crash(False)
+    node.advance(outage_s)
+    node.set_active(is_active)
+    node.takeover.resume_orphaned_calls()
+    assert (node.dialog.next_check_at <= node.dialog.store.wall) == (is_expired and is_active)
