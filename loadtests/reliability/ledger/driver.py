@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
@@ -14,7 +15,9 @@ from loadtests.reliability.ledger.traffic import Call
 
 _MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 _MEDIA_RECOVERY_S: Final = 5.0  # includes one retry of a re-INVITE after glare
-_CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
+# After the last fault. A call whose final response was lost in an outage rings until timer C, also on a single node.
+_CALL_DRAIN_TIMEOUT_S: Final = 220.0
+_AUDIT_INTERVAL_S: Final = 2.0
 
 
 def find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
@@ -75,4 +78,6 @@ def place_calls(
         place_call()
         network.run_until(faults.done)
     faults.result()
-    network.run_until(is_finished, _CALL_DRAIN_TIMEOUT_S)
+    deadline = time.monotonic() + _CALL_DRAIN_TIMEOUT_S
+    while time.monotonic() < deadline and not is_finished():
+        network.run_until(lambda: False, _AUDIT_INTERVAL_S)
