@@ -95,10 +95,12 @@ class MediaAnchor:
 
         `on_done` gets the relay's response to the answer.
         """
-        store_media_session(dialog, session)
         offerer = RelayLeg(answerer.sender_tag, answerer.tag, None, answerer.link)
         offer = answerer.build_command(dialog, session, session.negotiated_sdp_from(offerer.tag), False)
         answer = offerer.build_command(dialog, session, session.negotiated_sdp_from(answerer.tag), True)
+        session.mark_known_to_relay(offerer.tag)
+        session.mark_known_to_relay(answerer.tag)
+        store_media_session(dialog, session)
         del offer["replace"], answer["replace"]  # the o= versions that the parties see must not skip
         name = session.relay_name
         self.relay_client.send_command(name, offer, lambda _: self.relay_client.send_command(name, answer, on_done))

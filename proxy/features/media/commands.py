@@ -99,7 +99,7 @@ class RelayLeg:
         command["command"] = b"answer" if is_answer else b"offer"
         command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         command["from-tag"] = session.tag_at_relay(self.tag if is_answer else self.sender_tag)
-        if is_answer or (self.tag and not self._is_caller_without_sdp(dialog, session)):
+        if is_answer or (self.tag and session.may_name_receiver(self.sender_tag, self.tag)):
             command["to-tag"] = session.tag_at_relay(self.sender_tag if is_answer else self.tag)
         command["sdp"], command["replace"] = sdp, _REPLACED_SDP_FIELDS
         if self.link is not None and self.link.leads_to_relay and self.link.tag == self.sender_tag:
@@ -110,15 +110,6 @@ class RelayLeg:
             if (profile.uses_ice or b"a=fingerprint:" in sdp) and self._allows_ice_lite(session, profile, sdp):
                 command["ICE-lite"] = "both"
         return command
-
-    def _is_caller_without_sdp(self, dialog: Dialog, session: MediaSession) -> bool:
-        """Return True if this leg's INVITE had no SDP, and it has not answered an offer yet.
-
-        Such offers must not name its tag: rtpengine 12.5 would add a leg for each, and connect only the first.
-        """
-        if session.branches or self.link is not None or self.tag in session.sdp_by_tag:
-            return False
-        return self.tag == dialog_caller_tag(dialog)
 
     def _allows_ice_lite(self, session: MediaSession, profile: MediaProfile, offer: bytes) -> bool:
         """Return True if the relay can be a lite ICE agent (RFC 8445 §2.5), which rules out role conflicts.

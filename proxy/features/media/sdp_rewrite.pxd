@@ -25,7 +25,7 @@ cdef class PendingSdpRewrite:
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
     cdef _assign_relay(self, str relay_name, MediaSession session)
-    @cython.locals(is_answer=bint, command=dict)
+    @cython.locals(is_answer=bint, is_new_to_relay=bint, sender_tag=bytes, command=dict)
     cdef send_command(self, MediaSession session)
     @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)

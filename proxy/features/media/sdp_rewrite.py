@@ -231,15 +231,19 @@ class PendingSdpRewrite:
         """Send the offer or answer command to the session's media relay."""
         self.relay_name = session.relay_name
         self.sent_command_count += 1
-        self.session = session
-        self.encoded_stored_session = self.dialog.get_optional_field(b"media")
-        is_answer = session.carries_sdp_answer(self.message)
-        self.sdp_for_relay = _sdp_for_relay(session, self.receiver.sender_tag, self.sdp)
+        is_answer, sender_tag = session.carries_sdp_answer(self.message), self.receiver.sender_tag
+        self.sdp_for_relay = _sdp_for_relay(session, sender_tag, self.sdp)
         command = self.receiver.build_command(self.dialog, session, self.sdp_for_relay, is_answer)
         if self.receiver.via_branch:
             command["via-branch"] = self.receiver.via_branch
         elif is_answer and session.has_branch(self.message.branch):
             command["via-branch"] = self.message.branch
+        is_new_to_relay = session.previous_relay != "" and not is_answer and not session.relay_knows(sender_tag)
+        if is_new_to_relay and sender_tag in session.sdp_by_tag:
+            session.mark_known_to_relay(sender_tag)  # another offer may follow before the response
+            store_media_session(self.dialog, session)
+        self.session = session
+        self.encoded_stored_session = self.dialog.get_optional_field(b"media")
         if self.is_offer_replayed:
             self._replay_offer(command)
         else:
@@ -305,9 +309,6 @@ class PendingSdpRewrite:
                 return False
             self._request_move(session, SESSION_LOST)
             self._assign_relay(session.relay_name, session)
-        elif self._follows_failed_over_offer(session):
-            self.media_anchor.discard_session(self.dialog, session)
-            self._assign_relay(session.relay_name, session)
         elif self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
                 relay_client.deletes_for_down_relays.append(failed_session)
@@ -324,14 +325,6 @@ class PendingSdpRewrite:
         self.send_command(session)
         return True
 
-    def _follows_failed_over_offer(self, session: MediaSession) -> bool:
-        """Return True if another offer has moved the call to a new session while this one waited for the old relay.
-
-        rtpengine 12.5 would connect the ports of that other offer. An offer in a response may be its retransmission.
-        """
-        has_moved = bool(session.previous_relay) and session.relay_name != self.relay_name
-        return has_moved and self.is_subsequent_offer and self.message.is_request
-
     def _store_result(self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes) -> bool:
         """Store the relay's SDP, and complete a move that it ends. Return False if the SDP must not leave (rule R33).
 
@@ -340,6 +333,8 @@ class PendingSdpRewrite:
         is_last_attempt = self.failed_write_count + 1 >= _MAX_WRITE_ATTEMPTS
         must_leave = is_last_attempt and session.carries_sdp_answer(self.message)
         session.update_offer_answer_state(self.message, self.sdp_for_relay, rewritten_sdp)
+        if self.is_offer_replayed and self.receiver.tag in session.sdp_by_tag:
+            session.mark_known_to_relay(self.receiver.tag)
         if self.receiver.via_branch:
             session.add_branch(self.receiver.via_branch)
         for item in ng_response.get(b"recordings", ()):

@@ -11,6 +11,7 @@ cdef BytesBuilder _encode_buffer
 @cython.final
 cdef class PartySdp:
     cdef public bytes received_sdp, rewritten_sdp, dtls_role
+    cdef public bint is_known_to_relay
 
 @cython.final
 cdef class MediaSession:
@@ -28,6 +29,9 @@ cdef class MediaSession:
     cpdef bytes cached_sdp_offer(self, Message message, bytes sdp)
     cpdef str guess_callee_profile(self, int sip_transport, int rejected_offer_count)
     cpdef bytes tag_at_relay(self, bytes tag)
+    @cython.locals(party_sdp=PartySdp)
+    cpdef bint relay_knows(self, bytes tag) except -1
+    cpdef bint may_name_receiver(self, bytes sender_tag, bytes receiver_tag) except -1
     cpdef bint select_link(self, object link) except -1
     cpdef add_branch(self, bytes branch)
     cpdef bint has_branch(self, bytes branch) except -1

@@ -69,6 +69,7 @@ class PartySdp:
         self.received_sdp = received_sdp
         self.rewritten_sdp = rewritten_sdp
         self.dtls_role = b""  # the party's negotiated role, as an `a=setup` attribute
+        self.is_known_to_relay = False  # the current relay session has had an SDP with this party's tag
 
 
 class MediaSession:
@@ -124,6 +125,8 @@ class MediaSession:
             _append_bytes_pair_if_set(pairs, b"received", party_sdp.received_sdp)
             _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
             _append_bytes_pair_if_set(pairs, b"setup", party_sdp.dtls_role)
+            if party_sdp.received_sdp and not party_sdp.is_known_to_relay:
+                add_pair(pairs, b"unknown", b"1")
         if not pairs.length:
             return b""
         text = pairs.to_bytes()
@@ -162,6 +165,26 @@ class MediaSession:
     def tag_at_relay(self, tag: bytes) -> bytes:
         """Return the tag under which the media relay knows the leg with this From or To tag."""
         return tag + LINK_TAG_SUFFIX if tag and tag == self.separate_link_tag else tag
+
+    def relay_knows(self, tag: bytes) -> bool:
+        """Return True if the current relay session has a leg with this party's tag."""
+        party_sdp = self.sdp_by_tag.get(tag)
+        return party_sdp is not None and party_sdp.is_known_to_relay
+
+    def mark_known_to_relay(self, tag: bytes) -> None:
+        """Record that a party's stored SDP is being sent to the current relay session."""
+        self.sdp_by_tag[tag].is_known_to_relay = True
+
+    def may_name_receiver(self, sender_tag: bytes, receiver_tag: bytes) -> bool:
+        """Return True if an offer to the relay should have the receiver's tag.
+
+        Without it, the relay uses the leg to which the sender is connected, or creates one. A tag that it does not
+        know asks for another leg each time, which only a separate link's first offer needs.
+        """
+        if self.relay_knows(receiver_tag):
+            return True
+        is_repeated = self.offerer_tag == sender_tag and not self.answerer_tag
+        return receiver_tag == self.separate_link_tag and self.relay_knows(sender_tag) and not is_repeated
 
     def select_link(self, link: Link | None) -> bool:
         """Put a separate link in the place of its party, or that party back if `link` is None.
@@ -242,11 +265,15 @@ class MediaSession:
         if self.relay_call_id_suffix.isdecimal():
             session_number = max(session_number, int(self.relay_call_id_suffix) + 1)
         self.relay_name, self.relay_call_id_suffix = relay_name, str(session_number)
+        for party_sdp in self.sdp_by_tag.values():
+            party_sdp.is_known_to_relay = False
 
     def revert_to_previous_relay(self) -> None:
         """Switch back to the previous relay session after an offer has failed."""
         self.relay_name, _, self.relay_call_id_suffix = self.previous_relay.partition(" ")
         self.previous_relay = ""
+        for party_sdp in self.sdp_by_tag.values():
+            party_sdp.is_known_to_relay = len(party_sdp.received_sdp) > 0
 
     def carries_sdp_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
@@ -269,10 +296,7 @@ class MediaSession:
         return party_sdp.rewritten_sdp if self.carries_sdp_answer(message) else b""
 
     def cached_sdp_offer(self, message: Message, sdp: bytes) -> bytes:
-        """Return the relay's rewritten SDP if a response repeats the unanswered offer; else empty.
-
-        rtpengine 12.5 would allocate new ports for each copy.
-        """
+        """Return the relay's rewritten SDP if a response repeats the unanswered offer; else empty."""
         if message.is_request or self.answerer_tag or self.offerer_tag != message.to_tag:
             return b""
         return self.sdp_by_tag[self.offerer_tag].rewritten_sdp if self.sdp_from(self.offerer_tag) == sdp else b""
@@ -304,6 +328,7 @@ class MediaSession:
             self.offerer_tag, self.answerer_tag = sender_tag, b""
         if sender_tag in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_PARTIES_WITH_STORED_SDP:
             party_sdp.received_sdp, party_sdp.rewritten_sdp = received_sdp, rewritten_sdp
+            party_sdp.is_known_to_relay = True
             self.sdp_by_tag[sender_tag] = party_sdp
 
     def _store_dtls_roles(self, answerer: PartySdp, answer: bytes, offerer_tag: bytes, rewritten_answer: bytes) -> None:
@@ -333,7 +358,7 @@ def _read_session(text: bytes) -> MediaSession:
         if slice_equals(p, start, end, b"side"):
             party_sdp = session.sdp_by_tag[value] = PartySdp()
         elif slice_equals(p, start, end, b"received"):
-            party_sdp.received_sdp = value
+            party_sdp.received_sdp, party_sdp.is_known_to_relay = value, True
         elif slice_equals(p, start, end, b"sent"):
             party_sdp.rewritten_sdp = value
         elif slice_equals(p, start, end, b"setup"):
@@ -346,6 +371,8 @@ def _read_session(text: bytes) -> MediaSession:
             session.branches = value
         elif slice_equals(p, start, end, b"engine"):
             session.relay_name = value.decode("utf-8", "replace")
+        elif slice_equals(p, start, end, b"unknown"):
+            party_sdp.is_known_to_relay = False
         elif (name := p[start:end]) in _RARE_BYTES_FIELDS:
             setattr(session, _RARE_BYTES_FIELDS[name], value)
         elif name in _RARE_STR_FIELDS:

@@ -35,7 +35,7 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.request(call.bob, "INVITE", sdp(5002))
     call.proxy.wait(1)
     assert call.reply(call.alice, 200, "INVITE", sdp(4002)) == 14002
-    assert second.pop_commands() == ["offer bob alice2 5002", "answer bob alice2 4002"]
+    assert second.pop_commands() == ["offer bob 5002", "answer bob alice2 4002"]
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     first.is_unresponsive = False
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
@@ -101,7 +101,7 @@ def test_rejected_reinvite_keeps_call_on_its_relay(pair):
     call.reply(call.bob, 488, "INVITE")
     for _ in range(2):
         call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
-    assert second.pop_commands() == ["offer alice2 bob 4002", "delete"]
+    assert second.pop_commands() == ["offer alice2 4002", "delete"]
     first.pop_commands()
     call.request(call.alice, "INVITE", sdp(4004))
     assert first.pop_commands() == ["offer alice2 bob 4004"]
@@ -199,7 +199,7 @@ def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
     call.request(call.bob, "INVITE", T38_SDP)
     call.reply(call.alice, 488, "INVITE")
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.relay.pop_commands() == ["offer bob alice2 5002", "delete"]
+    assert call.relay.pop_commands() == ["offer bob 5002", "delete"]
     assert call.relay.calls == {voice}
     call.request(call.bob, "INVITE", T38_SDP)
     assert call.reply(call.alice, 200, "INVITE", T38_SDP) == 15002
@@ -282,7 +282,7 @@ def test_reinvite_skips_relay_known_to_be_down(pair):
     call.reply(call.bob, 488, "INVITE")
     first.pop_commands(), second.pop_commands()
     assert call.request(call.alice, "INVITE", sdp(4004)) == 14004
-    assert (first.pop_commands(), second.pop_commands()) == ([], ["offer alice2 bob 4004"])
+    assert (first.pop_commands(), second.pop_commands()) == ([], ["offer alice2 4004"])
 
 
 def test_bye_during_relay_failover_deletes_both_sessions(pair):

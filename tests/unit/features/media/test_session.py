@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from proxy.features.media.session import (
+    Link,
     MediaSession,
     PartySdp,
     decode_media_session,
@@ -183,6 +184,29 @@ def test_rejected_offer_returns_call_to_original_relay():
     assert (session.relay_name, session.relay_call_id_suffix, session.previous_relay) == ("first", "7", "")
 
 
+def test_offer_names_only_a_tag_that_the_relay_knows():
+    def may_name_bob():
+        return decode_media_session(session.encode()).may_name_receiver(b"alice", b"bob")
+
+    session, offer, answer = (
+        MediaSession(),
+        build_message("INVITE", "alice", "bob"),
+        build_message("ACK", "bob", "alice"),
+    )
+    for change in (lambda: None, lambda: session.move_to_relay("second", 1)):
+        change()
+        for message in (offer, offer, answer):
+            assert not may_name_bob()
+            session.update_offer_answer_state(message, AUDIO, AUDIO)
+        assert may_name_bob()
+    session.move_to_relay("third", 2), session.revert_to_previous_relay()
+    assert may_name_bob()
+    session.select_link(Link(b"bob", is_separate=True))
+    assert may_name_bob(), "the link needs a leg of its own"
+    session.update_offer_answer_state(offer, AUDIO, AUDIO)
+    assert not may_name_bob(), "but only one"
+
+
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
 def test_relay_set_number_is_parsed_with_fallback(group, number):
     """A peer node may have written an invalid value."""
@@ -203,8 +227,9 @@ def test_media_session_round_trip():
 def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_compressible):
     sdp = b"x" * size if is_compressible else Random(size).randbytes(min(size, 20_000))
     pairs = [(b"side", b"a"), (b"received", sdp)]
-    assert decode_pairs(zlib.decompress(session_with(sdp_by_tag={b"a": PartySdp(sdp)}).encode())) == pairs
-    assert decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sdp_by_tag[b"a"].received_sdp == sdp
+    session = decode_media_session(zlib.compress(encode_pairs(pairs), 1))
+    assert (session.sdp_from(b"a"), session.relay_knows(b"a")) == (sdp, True)
+    assert decode_pairs(zlib.decompress(session.encode())) == pairs
 
 
 def test_compressed_session_does_not_refer_to_the_previous_one():
