@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.lease.lease import Obstacle
+from proxy.cluster.lease.state import Obstacle
 from proxy.cluster.lease.timing import STANDBY_WAIT_MS
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH, NODE_ID_MASK_IN_TAG_EPOCH

@@ -6,8 +6,8 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from proxy.cluster.lease.fitness import ProbeMethod
-from proxy.cluster.lease.lease import NodeState
 from proxy.cluster.lease.messages import LeaseMessage
+from proxy.cluster.lease.state import NodeState
 from proxy.cluster.lease.timing import LEASE_MS, NEVER, RENEWAL_INTERVAL_MS, RETRY_INTERVAL_MS
 from proxy.cluster.lease.voters import PeerVoter, WitnessRequest, WitnessVoter
 from workers.clusterer.lease.exchange import LeaseExchange

@@ -7,7 +7,8 @@ from ipaddress import ip_address
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.lease.lease import Lease, NodeState
+from proxy.cluster.lease.lease import Lease
+from proxy.cluster.lease.state import NodeState
 from proxy.cluster.lease.timing import NEVER, RENEWAL_INTERVAL_MS, TAKEOVER_SILENCE_MS
 from proxy.cluster.lease.voters import PeerVoter
 from workers.clusterer.lease.sockets import StunProbe
