@@ -11,6 +11,9 @@ active: no established call may be dropped, or be silent for more than 2.5 s. A 
     choppy until the node hands over, so its silence is only reported.
 switch: no established call may be dropped. Silence is counted from the end of the outage.
 
+--cloud-delay makes the virtual IP a cloud's floating IP, whose traffic follows so many seconds after each election.
+Twice that time is added to the allowed silence, because the intervals between retransmissions double.
+
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
 
@@ -19,6 +22,7 @@ from __future__ import annotations
 import argparse
 import random
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -130,13 +134,15 @@ def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[audit
     }
 
 
-def _find_problems(target: str, rows: list[LoadTestJsonReport], violations: list[audit.Violation]) -> Iterator[str]:
+def _find_problems(
+    target: str, rows: list[LoadTestJsonReport], violations: list[audit.Violation], max_silence_s: float
+) -> Iterator[str]:
     if target not in ("active", "switch"):
         yield from map(str, violations)
         yield from (f"{row['trial']}: the virtual IP has moved" for row in rows if row["address_moves"])
     yield from (f"{row['trial']}: a call was dropped" for row in rows if row["dropped"])
     for row in rows if target == "active" else ():
-        if row["silence_s"] > _MAX_SILENCE_S and " lossy " not in row["trial"]:
+        if row["silence_s"] > max_silence_s and " lossy " not in row["trial"]:
             yield f"{row['trial']}: too much silence"
 
 
@@ -151,7 +157,8 @@ def _test_target(
     rows = [_summarize(trial, network, violations) for trial in trials]
     print(*rows, sep="\n", file=sys.stderr, flush=True)
     is_promised = target != "split" or args.witness
-    return rows, [*_find_problems(target, rows, violations), *find_leftover_call_state(pair)] if is_promised else []
+    problems = _find_problems(target, rows, violations, _MAX_SILENCE_S + 2 * args.cloud_delay)
+    return rows, [*problems, *find_leftover_call_state(pair)] if is_promised else []
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
@@ -166,6 +173,8 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         closing(UserAgentEventLoop(args.seed, _PACKET_INTERVAL_S, traffic_class=TrafficWithLongCalls)) as agents,
     ):
         agents.run_during(lambda: pair.start(int(_USERS_PER_CALL * args.rate * longest_s)))
+        if args.cloud_delay:
+            threading.Thread(target=pair.move_floating_ip, args=(args.cloud_delay,), daemon=True).start()
         for trials in trial_groups:
             new_rows, new_problems = _test_target(agents, pair, trials, args)
             rows, problems = rows + new_rows, problems + new_problems
@@ -183,6 +192,7 @@ def main() -> int:
         seconds=("3,45", "the durations of each fault"),
         active=("1,2", "the nodes that are active before each fault"),
         rate=(2.0, "calls per second"),
+        cloud_delay=0.0,
         seed=1,
     )
     parser.add_argument("--witness", action="store_true", help="add a Redis server as the witness")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -18,6 +19,7 @@ from loadtests.reliability.ledger.pair import ActiveStandbyPair, HighAvailabilit
 from loadtests.reliability.ledger.setup import NODE_IPS
 
 _WITNESS_IP: Final = "192.0.2.30"
+_ELECTION_POLL_INTERVAL_S: Final = 0.1
 _FLAP_S: Final = 2.0
 _SWITCHOVER_TIMEOUT_S: Final = 30.0
 _SWITCH_TABLE: Final = """table bridge faults {{
@@ -38,7 +40,7 @@ class PartitionedPair(ActiveStandbyPair):
 
     def __init__(self, network: NamespaceNetwork, directory: Path, has_witness: bool) -> None:
         super().__init__(network, directory, uses_keepalived=True, relays="local")
-        self.network = network
+        self.network, self._is_closed = network, threading.Event()
         network.run_ip_command(PHONES_NAMESPACE, "addr", "add", _WITNESS_IP, "dev", "br0")
         options = ("--bind", "127.0.0.1", _WITNESS_IP, "--appendonly", "no")
         self.witness = RedisServer(directory / "witness", *options) if has_witness else None
@@ -54,6 +56,7 @@ class PartitionedPair(ActiveStandbyPair):
 
     def close(self) -> None:
         """Kill every process of both nodes, and the witness."""
+        self._is_closed.set()
         super().close()
         if self.witness is not None:
             self.witness.stop()
@@ -69,7 +72,17 @@ class PartitionedPair(ActiveStandbyPair):
 
     def count_address_moves(self) -> int:
         """Return how often keepalived has assigned the virtual IP to a node."""
-        return sum((node.directory / "keepalived.log").read_text().count("Entering MASTER") for node in self.nodes)
+        return sum(map(_count_elections, self.nodes))
+
+    def move_floating_ip(self, delay_s: float) -> None:
+        """Route the virtual IP as a cloud does: not by ARP, but `delay_s` after a node has asked. Run until `close`."""
+        counts = {node: _count_elections(node) for node in self.nodes}
+        self.active_node.announce_virtual_ip()
+        while not self._is_closed.wait(_ELECTION_POLL_INTERVAL_S):
+            for node in self.nodes:
+                if (count := _count_elections(node)) > counts[node] and not self._is_closed.wait(delay_s):
+                    counts[node] = count
+                    node.announce_virtual_ip()
 
     def filter_frames(
         self, nodes: Sequence[HighAvailabilityNode], sent: Sequence[str], received: Sequence[str], seconds: float
@@ -84,6 +97,10 @@ class PartitionedPair(ActiveStandbyPair):
         subprocess.run(command, input=rules, text=True, check=True)
         time.sleep(seconds)
         subprocess.run(command, input="delete table bridge faults", text=True, check=True)
+
+
+def _count_elections(node: HighAvailabilityNode) -> int:
+    return (node.directory / "keepalived.log").read_text().count("Entering MASTER")
 
 
 Fault = Callable[[PartitionedPair, HighAvailabilityNode, float], None]
