@@ -27,6 +27,7 @@ from workers.clusterer.peer_commands import PeerCommandRelay
 from workers.clusterer.poller import ZmqEpollPoller
 from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
+from workers.clusterer.throttle import MIN_TICK_INTERVAL_MS, ReplicationThrottle
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS, read_cluster_secret_key
@@ -45,69 +46,6 @@ _SHARING_TAG_CHECK_INTERVAL_MS: Final = 200
 # at shutdown, how long to keep replicating the workers' changes
 SHUTDOWN_REPLICATION_TIMEOUT_S: Final = 2.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
-
-
-MIN_TICK_INTERVAL_MS: Final = 1  # minimum average interval between ticks
-# ticks that can be saved up, so that a change after an idle period is sent at once
-MAX_TICK_CREDIT_FROM_IDLE_TIME_MS: Final = 4
-# Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
-# time of the last iteration, which caps its CPU share, but never longer than a peer may lag.
-SLEEP_MS_PER_MS_OF_CPU_TIME: Final = 10
-MAX_SLEEP_BETWEEN_BATCHES_MS: Final = 25
-MIN_SLEEP_BETWEEN_BATCHES_MS: Final = 5
-MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES: Final = 8  # records per iteration that count as load
-# A short burst is not load. This many records, earned at one per 4 ms, are replicated without any sleep.
-MAX_BURST_RECORDS: Final = 500
-_BURST_RECORDS_PER_MS: Final = 0.25
-CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
-
-
-class ReplicationThrottle:
-    """Pacing for the clusterer's main loop, so that record changes are replicated in batches.
-
-    It limits how often a replication step (tick) runs and computes how long to sleep under load.
-    Batching spreads the fixed cost of a step over more changes. Times are in ms.
-    """
-
-    def __init__(self) -> None:
-        self.next_tick_at = 0  # earliest time of the next tick
-        self._sent_record_count = 0  # records sent up to the last iteration
-        self._applied_record_count = 0
-        self._last_cpu_time_ns = self._last_tick_at = 0
-        self._burst_credit = 0.0  # in records
-        # the last iteration exceeded `CPU_TIME_BEFORE_YIELDING_NS`
-        self.last_iteration_exceeded_cpu_limit = False
-
-    def on_tick(self, now: int) -> None:
-        """Record that a replication step starts now, and compute when the next one may start.
-
-        On average, steps are at least `MIN_TICK_INTERVAL_MS` apart. After an idle period, a few
-        steps may run back to back, so that a new change is sent at once.
-        """
-        earned, self._last_tick_at = (now - self._last_tick_at) * _BURST_RECORDS_PER_MS, now
-        self._burst_credit = min(self._burst_credit + earned, MAX_BURST_RECORDS)
-        self.next_tick_at = (
-            min(max(self.next_tick_at, now - MAX_TICK_CREDIT_FROM_IDLE_TIME_MS), now) + MIN_TICK_INTERVAL_MS
-        )
-
-    def sleep_ms_before_next_batch(self, sent_records: int, applied_records: int, cpu_time_ns: int) -> int:
-        """Return how many ms the clusterer should sleep so that changes accumulate into a batch.
-
-        The result is 0 unless the last loop iteration was busy. The arguments are running totals of
-        records sent, records applied and CPU time.
-        """
-        iteration_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
-        self.last_iteration_exceeded_cpu_limit = iteration_ns >= CPU_TIME_BEFORE_YIELDING_NS
-        new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
-        newly_applied = applied_records - self._applied_record_count
-        self._applied_record_count = applied_records
-        self._burst_credit = max(self._burst_credit - new_records - newly_applied, 0)
-        if self._burst_credit:
-            return 0
-        if new_records >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES:
-            sleep_ms = SLEEP_MS_PER_MS_OF_CPU_TIME * iteration_ns // 1_000_000
-            return min(max(sleep_ms, MIN_SLEEP_BETWEEN_BATCHES_MS), MAX_SLEEP_BETWEEN_BATCHES_MS)
-        return MIN_SLEEP_BETWEEN_BATCHES_MS if newly_applied >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES else 0
 
 
 class ClustererProcess:
@@ -145,7 +83,7 @@ class ClustererProcess:
         self.command_executor.node_list_reload_callback = self.node_list_loader.reload
         self.status_reporter = self._create_status_reporter()
         self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(process_context, self.clusters_by_id)
-        self.replication_loop_pacer = ReplicationThrottle()
+        self.replication_loop_pacer = ReplicationThrottle(relays_datagrams=config.cluster.anycast)
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
             self.next_profile_and_rate_sync_at

@@ -45,6 +45,7 @@ from tests.support.cluster.virtual_ip import VIP, FakeAddressWatcher
 from tests.support.storage.sqlite_database import phone
 from workers.clusterer import process as module
 from workers.clusterer import tag_watch
+from workers.clusterer import throttle as throttling
 from workers.clusterer.keys import generate_key_pair
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import load_clusterer_state_file
@@ -625,7 +626,7 @@ def test_yields_cpu_after_heavy_work(paced, world, work, used_ns, is_waited_for,
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = next_ticks, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.outbox.counters[work] = module.MAX_BURST_RECORDS // 2
+        cluster.outbox.counters[work] = throttling.MAX_BURST_RECORDS // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.actions.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._wait_for_work()
@@ -633,12 +634,12 @@ def test_yields_cpu_after_heavy_work(paced, world, work, used_ns, is_waited_for,
 
 
 def test_short_burst_is_replicated_without_sleeping():
-    throttle = module.ReplicationThrottle()
+    throttle = throttling.ReplicationThrottle()
     sleeps = []
     for now, total_records in ((10_000, 300), (10_001, 600), (20_000, 900)):
         throttle.on_tick(now)
         sleeps.append(throttle.sleep_ms_before_next_batch(total_records, 0, 0))
-    assert sleeps == [0, module.MIN_SLEEP_BETWEEN_BATCHES_MS, 0]
+    assert sleeps == [0, throttling.MIN_SLEEP_BETWEEN_BATCHES_MS, 0]
 
 
 def test_yields_cpu_between_frames(paced):

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from workers.clusterer.process import (
+from workers.clusterer.process import ClustererProcess
+from workers.clusterer.throttle import (
     CPU_TIME_BEFORE_YIELDING_NS,
     MAX_BURST_RECORDS,
     MAX_SLEEP_BETWEEN_BATCHES_MS,
@@ -20,7 +21,7 @@ from workers.clusterer.process import (
     MIN_SLEEP_BETWEEN_BATCHES_MS,
     MIN_TICK_INTERVAL_MS,
     SLEEP_MS_PER_MS_OF_CPU_TIME,
-    ClustererProcess,
+    TRICKLE_SLEEP_MS,
     ReplicationThrottle,
 )
 
@@ -130,6 +131,17 @@ def test_short_burst_is_replicated_without_a_nap():
     pacing.on_tick(60_000)
     naps = [pacing.sleep_ms_before_next_batch(sent, 0, 0) for sent in (20, 60, MAX_BURST_RECORDS)]
     assert naps == [0, 0, MIN_SLEEP_BETWEEN_BATCHES_MS]
+
+
+@pytest.mark.parametrize(
+    ("interval_ms", "is_anycast", "sleeps_ms"), [(5, False, {0, TRICKLE_SLEEP_MS}), (5, True, {0}), (30, False, {0})]
+)
+def test_only_a_steady_trickle_of_changes_is_collected(interval_ms, is_anycast, sleeps_ms):
+    pacing, naps = ReplicationThrottle(is_anycast), []
+    for count in range(1, 1_000):
+        pacing.on_tick(60_000 + count * interval_ms)
+        naps.append(pacing.sleep_ms_before_next_batch(count, 0, 0))
+    assert (set(naps), any(naps[:100])) == (sleeps_ms, False)
 
 
 def test_nap_duration_is_limited():
