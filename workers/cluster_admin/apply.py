@@ -235,12 +235,12 @@ class ApplyRun:
 
 
 def apply_to_cluster(options: ApplyOptions, say: Callable[[str], None]) -> None:
-    """Run the command on the nodes that this node's configuration lists."""
+    """Run the command on the nodes of `[cluster] peers`."""
     try:
         config = load_config(options.config, NeededSecrets.NONE)
     except ConfigError as error:
         raise ConfigError([*error.errors, "Nothing has changed."]) from None
-    peers = {node: url for cluster in config.cluster.clusters for node, url in cluster.peers.items()}
+    peers = config.cluster.peers  # those of `further` clusters are other sites, with their own addresses
     if not peers:
         raise SipherdError("[cluster] peers lists no other node: use `sipherd reload`")
     files = read_files(config.path.parent, list_shared_files(config))

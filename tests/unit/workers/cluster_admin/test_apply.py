@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from itertools import count
 from pathlib import Path
 
 import pytest
 
 from proxy.errors import SipherdError
-from workers.cluster_admin.apply import ApplyOptions, ApplyRun, Node
+from workers.cluster_admin.apply import ApplyOptions, ApplyRun, Node, apply_to_cluster
 from workers.cluster_admin.file_sets import describe_difference, select_needed
 from workers.cluster_admin.messages import ApplyRecord, Request, Response
 
@@ -208,3 +209,17 @@ def test_previous_version_has_no_files_that_only_the_peer_needs():
 def test_binary_files_survive_the_way_to_a_node():
     request = Request(step="install", files={"music.wav": bytes(range(256))})
     assert Request.model_validate_json(request.model_dump_json()) == request
+
+
+def test_nodes_of_another_site_keep_their_configuration(tmp_path):
+    config = tmp_path / "sipherd.toml"
+    (tmp_path / "node-id").write_text("1")
+    config.write_text(
+        '[node]\nid = "file:node-id"\nruntime_dir = "var"\nsecret = "the secret of both sites, 32 bytes"\n'
+        '[cluster]\nbind = "tcp://127.0.0.1"\ninsecure = true\npeers = { 2 = "tcp://127.0.0.2" }\n'
+        '[[cluster.further]]\nid = 3\ncontents = ["location"]\n'
+        'peers = { 2 = "tcp://127.0.0.2", 3 = "tcp://127.0.1.1", 4 = "tcp://127.0.1.2" }\n'
+    )
+    lines = []
+    apply_to_cluster(ApplyOptions(config, dry_run=True, skip_unreachable=True, ssh="false"), lines.append)
+    assert re.findall(r"Skipping node (\d)", "".join(lines)) == ["2"]
