@@ -104,6 +104,7 @@ nav:
       - Database per node: ha-database-per-node.md
       - Two data centres: ha-data-centres.md
       - Anycast: ha-anycast.md
+      - Growing beyond one pair: growth.md
   - Migration:
       - Convert the routing script: migrate.md
       - From OpenSIPS: migrate-opensips.md
