@@ -1,6 +1,6 @@
 """Overload test: goodput, latency and prioritisation above the server's capacity.
 
-    python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--untimed] [--source FOLDER]
+    python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--kamailio] [--untimed]
 
 The server gets half of the CPUs and the generator the other half. First the capacity is measured
 with REGISTER refreshes and calls (one in five), sent as fast as the server responds. Then `factor`
@@ -25,14 +25,14 @@ import os
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.nodes.servers import PROJECT_ROOT, Server, Sipherd
+from loadtests.nodes.servers import PROJECT_ROOT, Kamailio, Server, Sipherd
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
@@ -222,7 +222,7 @@ def _repeat_load_until_enough_operations(
 
 
 def _measure_overload_phases(
-    server: Sipherd, max_in_flight: int, args: argparse.Namespace, memory: MemorySampler
+    server: Server, max_in_flight: int, args: argparse.Namespace, on_overload: Callable[[], None] = lambda: None
 ) -> dict[str, Any]:
     """Measure the server's maximum throughput, overload it, and then let it recover at half of that
     maximum. Return the results, including the goodput as a fraction of the maximum.
@@ -230,13 +230,26 @@ def _measure_overload_phases(
     capacity = _measure_capacity(server, max_in_flight, min(args.seconds / 4, 5))
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)
-    memory.samples.clear()
+    on_overload()
     half_rate = round(capacity["operations"] / 2)
     result = _offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half_rate)
     # Exclude the work done in the ten seconds at half capacity.
     recovery_work = 10 * capacity["work"] / 2
     work = (result["refreshes"] + capacity["weight"] * result["calls"] - recovery_work) / args.seconds
     return result | {"capacity": capacity, "goodput": work / capacity["work"]}
+
+
+def _measure_kamailio(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
+    """Overload Kamailio by the same factor of its own capacity."""
+    server_cpus, generator_cpus = _server_and_generator_cpus()
+    server = Kamailio(directory)
+    with pin_to_cpus(server_cpus):
+        server.start()
+    try:
+        with pin_to_cpus(generator_cpus):
+            return _measure_overload_phases(server, _OPERATIONS_IN_FLIGHT, args)
+    finally:
+        server.kill_all_processes()
 
 
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -252,7 +265,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
             if args.untimed:
                 results = _repeat_load_until_enough_operations(server, window, args)
             else:
-                results = _measure_overload_phases(server, window, args, memory)
+                results = _measure_overload_phases(server, window, args, memory.samples.clear)
         statistics = server.statistics("sipherd:")
         log = server.log
     finally:
@@ -275,11 +288,16 @@ def main() -> int:
     )
     parser.add_argument("--rate", type=float, help="operations per second instead of a factor")
     parser.add_argument("--untimed", action="store_true")
+    parser.add_argument("--kamailio", action="store_true", help="then overload Kamailio in the same way")
     args = parser.parse_args()
+    if args.kamailio and (args.untimed or args.policy_us):
+        parser.error("--kamailio needs a timed run with the default policy")
     if args.untimed and not args.rate:
         parser.error("--untimed needs a --rate, because the capacity is not measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as directory:
         results = run(args, Path(directory))
+        if args.kamailio:
+            results["kamailio"] = _measure_kamailio(args, Path(directory))
     verdict = _evaluate_pass_criteria(results, args.untimed)
     for criterion, is_met in verdict.items():
         print(f"{'met' if is_met else 'NOT MET':8}{criterion}", file=sys.stderr)
