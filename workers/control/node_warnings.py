@@ -12,10 +12,12 @@ from proxy.features.gateways.registration import (
     STATE_REGISTER_TIMEOUT,
     STATE_WRONG_CREDENTIALS,
 )
+from proxy.features.media.relay_audio import is_suspected_row
 from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
 from workers.runtime.reload_outcome import ReloadOutcome
+from workers.system.clocks import wall_ms
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 if TYPE_CHECKING:
@@ -50,13 +52,17 @@ def trunk_registration_warnings(context: ChildProcessContext, definitions: Gatew
 
 
 def media_relay_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:
-    """Yield a warning for each media relay that is down, unless the operator has disabled it."""
+    """Yield a warning for each media relay that is down or receives no audio, unless the operator has disabled it."""
     table = context.tables.gateways
     definitions.reload_if_changed(context.config.gateways)
     for relay in iter_media_relays(build_media_relay_sets(context.config.media, definitions.data_from_database)):
         row = table.find_row(relay.name.encode())
-        if row >= 0 and table.read_u32(row, IS_DOWN_FIELD) and not table.is_disabled(row):
+        if row < 0 or table.is_disabled(row):
+            continue
+        if table.read_u32(row, IS_DOWN_FIELD):
             yield f"media relay {relay.uri} is down: check that rtpengine runs, its listen-ng address and the firewall"
+        elif is_suspected_row(table, row, wall_ms()):
+            yield f"media relay {relay.uri} receives no audio: check its interface and the firewall for its RTP ports"
 
 
 def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:

@@ -103,7 +103,6 @@ def run(process_context: ChildProcessContext) -> int:
         return min(wait_ms, MEDIA_WATCH_INTERVAL_MS) if watches_media else wait_ms
 
     exit_code = run_periodic_loop(process_context, tick)
-    relay_probe.close()
     gateway_quality.sample(int(time.time() * 1_000))
     return exit_code
 

@@ -16,8 +16,8 @@ from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
+from proxy.features.media.relay_location import is_loopback_relay
 from proxy.features.media.relays import MediaRelayClient
-from proxy.features.media_moves.relay_choice import is_loopback_relay
 from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings
 from proxy.features.uac.leg import Legs
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
@@ -133,6 +133,7 @@ class MediaRelayListUpdater:
         name = f"{process_context.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._relay_client = MediaRelayClient(worker, self._relay_status_table, sockets.send, name)
         self._relay_client.liveness.is_on_failed_node = self._is_on_failed_node
+        self._relay_client.liveness.are_peers_running = self._are_peers_running
         sockets.on_port_closed = self._relay_client.liveness.on_port_closed
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
         install_media_anchoring(worker, self._media_anchoring_feature)
@@ -148,6 +149,10 @@ class MediaRelayListUpdater:
         peer_hosts = [url.host for url in cluster.peers.values()]
         has_unknown_hosts = cluster.from_database or any(map(is_host_name, peer_hosts))
         return has_unknown_hosts or self._sockets.connected_host(relay_address) in peer_hosts
+
+    def _are_peers_running(self) -> bool:
+        state = self._process_context.tables.cluster_state
+        return state is not None and state.peer_sync_state() == PEERS_IN_SYNC
 
     def configure_media_relays(self, relay_sets: MediaRelaySets, hold_music_path: str) -> None:
         """Set the media relay sets to use for new calls, and the path of the music on hold file."""
@@ -187,6 +192,12 @@ class MediaRelayListUpdater:
                     row, IS_DISABLED_FIELD, not is_relay_enabled_in_any_set(sets, entry, state_store)
                 )
         self._relay_client.tick()
+
+    def ping_relays(self) -> None:
+        """Ping all relays if this is the first worker, so that a node without calls knows their health too."""
+        if self._process_context.tables.worker_table.serving_slots()[:1] == [self._process_context.index]:
+            for relay_name in self._relay_client.relays_by_name:
+                self._relay_client.liveness.ping(relay_name)
 
 
 def _enable_moves(process_context: ChildProcessContext, worker: WorkerContext, media: MediaAnchor) -> None:

@@ -229,6 +229,7 @@ class UdpWorker:
                 self.process_context, self.worker_context, self.media_relay_sockets
             )
             self.loop.once_per_second_tasks.append(self.media_relay_updater.tick)
+            self.loop.once_per_second_tasks.append(self.media_relay_updater.ping_relays)
 
     def _watch_media_relay_socket(self, fd: int) -> None:
         """Have the event loop read a new media relay socket."""

@@ -7,6 +7,7 @@ from typing import Final
 from proxy.constants import UDP
 from proxy.dialog.dialog import Dialog
 from proxy.features.media.bencode import ENCODED_PAIRS, BencodeValue
+from proxy.features.media.nat_mapping import with_public_endpoint
 from proxy.features.media.profiles import (
     MEDIA_PROFILES,
     MediaProfile,
@@ -93,7 +94,7 @@ class RelayLeg:
         Every offer repeats all options, because the relay may have restarted.
         """
         profile = self.media_profile(dialog, session, sdp)
-        keeps_ports = self.link is not None or bool(session.previous_relay)
+        keeps_ports = self.link is not None or session.relay_call_id_suffix != ""
         options = relay_options(profile, keeps_ports, bool(session.allows_handover))
         command: dict[str, BencodeValue] = {ENCODED_PAIRS: options}
         command["command"] = b"answer" if is_answer else b"offer"
@@ -102,13 +103,22 @@ class RelayLeg:
         if is_answer or (self.tag and session.may_name_receiver(self.sender_tag, self.tag)):
             command["to-tag"] = session.tag_at_relay(self.sender_tag if is_answer else self.tag)
         command["sdp"], command["replace"] = sdp, _REPLACED_SDP_FIELDS
+        if session.relay_call_id_suffix and (sender := session.sdp_by_tag.get(self.sender_tag)) and sender.nat_mapping:
+            command["sdp"] = with_public_endpoint(sdp, sender.nat_mapping)
         if self.link is not None and self.link.leads_to_relay and self.link.tag == self.sender_tag:
             # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts only a list.
             command["endpoint-learning"] = ["off"]
-        if not is_answer:
-            self._add_offer_options(command, session, self.tag == dialog_caller_tag(dialog))
-            if (profile.uses_ice or b"a=fingerprint:" in sdp) and self._allows_ice_lite(session, profile, sdp):
-                command["ICE-lite"] = "both"
+        # Without ICE, only a handshake that the phone starts passes its NAT. A connection keeps its roles, though.
+        if is_answer:
+            if profile.uses_dtls and not profile.uses_ice and not session.is_dtls_server(self.tag):
+                command["DTLS"] = "passive"
+            return command
+        self._add_offer_options(command, session, self.tag == dialog_caller_tag(dialog))
+        has_fingerprint = b"a=fingerprint:" in sdp
+        if has_fingerprint and b"a=ice-ufrag:" not in sdp and not session.is_dtls_server(self.sender_tag):
+            command["DTLS-reverse"] = "passive"
+        if (profile.uses_ice or has_fingerprint) and self._allows_ice_lite(session, profile, sdp):
+            command["ICE-lite"] = "both"
         return command
 
     def _allows_ice_lite(self, session: MediaSession, profile: MediaProfile, offer: bytes) -> bool:

@@ -17,6 +17,7 @@ from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.view import DialogView, Party
 from proxy.features.media.quality import CallQualityStatsDict, decode_quality_stats
+from proxy.features.media.relay_location import put_media_node
 from proxy.limits import counters
 from proxy.sip.message import Message
 
@@ -24,6 +25,7 @@ from proxy.sip.message import Message
 SESSION_LOST: Final = b"session_lost"  # the relay that had the session no longer knows it
 RELAY_UNREACHABLE: Final = b"relay_unreachable"  # its control port does not respond
 NODE_FAILOVER: Final = b"node_failover"  # the session is on a loopback address of another node
+NO_AUDIO_AT_RELAY: Final = b"relay_without_audio"  # it responds, but none of its calls has packets
 BY_COMMAND: Final = b"command"
 EARLY_MOVE_FIELD: Final = b"early_move"
 MAX_LISTED_MOVES: Final = 10  # per CDR; the latest are kept
@@ -61,6 +63,7 @@ class MediaMove(SerializableDialogData):
     is_commanded: int = 0  # an operator has asked for the move, whatever its cause
     deadline_ms: int = 0  # for a lost session, when to end the call
     ends_call: int = 0
+    is_forced: int = 0  # the operator accepts that the call may lose its audio
 
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {"state": "moved_parties"}
 
@@ -116,6 +119,7 @@ def _merge_move(call: Dialog, wanted: MediaMove) -> bool:
     move = load_move(call) or MediaMove(BY_COMMAND, wanted.since_ms, wanted.source)
     if wanted.cause == BY_COMMAND:
         move.target, move.target_set, move.is_commanded = wanted.target, wanted.target_set, 1
+        move.is_forced = wanted.is_forced
     elif move.cause == BY_COMMAND:
         move.cause, move.since_ms = wanted.cause, wanted.since_ms
     move.advance(wanted.state)
@@ -138,7 +142,7 @@ def put_move_result(call: Dialog, relay_name: str, now_ms: int) -> bool:
         relays = {"from": move.source.decode("utf-8", "replace"), "to": relay_name}
         entry = {"time": now_ms / 1_000, **relays, "cause": move.cause.decode("ascii", "replace"), "seconds": seconds}
         stats["moves"] = [*stats.get("moves", ()), entry][-MAX_LISTED_MOVES:]
-        call.media_node = b"%d" % call.store.rules.node_id
+        put_media_node(call)
     elif not seconds:
         return True
     stats["seconds_without_relay"] = round(stats.get("seconds_without_relay", 0) + seconds, 3)
@@ -157,11 +161,12 @@ def put_interruption(call: Dialog, duration_ms: int) -> bool:
     return call.is_live
 
 
-def put_missing_audio(call: Dialog, roles: list[str]) -> bool:
-    """Mark a call's last move in its CDR, because the new relay gets no audio from the "caller" or the "callee"."""
+def put_missing_audio(call: Dialog, senders: list[str], receivers: list[str], cause: str) -> bool:
+    """Mark a call's last move in its CDR with the roles whose audio the new relay does not get, or cannot deliver."""
     stats = decode_quality_stats(call.media_stats)
+    findings = {"no_audio_from": senders, "no_audio_to": receivers, "no_audio_cause": cause}
     for move in stats.get("moves", [])[-1:]:
-        move["no_audio_from"] = roles
+        move |= {name: value for name, value in findings.items() if value}
     _put_stats(call, stats)
     return call.is_live
 
@@ -173,7 +178,9 @@ def _put_stats(call: Dialog, stats: CallQualityStatsDict) -> None:
     parts += [] if interrupted is None else [f"{interrupted:.1f} s interrupted by an unfinished move"]
     for move in stats.get("moves", ()):
         parts.append(f"media moved to {move['to']}")
-        parts += [f"then no audio from the {role}" for role in move.get("no_audio_from", ())]
+        parts += [
+            f"then no audio {way} the {role}" for way in ("from", "to") for role in move.get(f"no_audio_{way}", ())
+        ]
     call.media_summary, call.media_stats = ", ".join(parts).encode(), orjson.dumps(stats)
 
 

@@ -8,9 +8,12 @@ and gets no new calls. It has failed, and loses its established calls, only on p
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
+
+from proxy.features.media.relay_audio import RelayAudioWatch
 
 if TYPE_CHECKING:
     from proxy.features.media.relays import MediaRelayClient, NgResponse
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
 SILENCE_LIMITS_S: Final = (4.0, 8.0, 16.0)
 FLAP_MEMORY_S: Final = 600.0
 _UNLISTED_RELAY_MEMORY_S: Final = 60.0
+_STATISTICS_INTERVAL_S: Final = 600.0
 
 
 @dataclass(slots=True)
@@ -42,6 +46,9 @@ class RelayLiveness:
         self._pong_at: dict[str, float] = {}
         self._flaps: dict[str, tuple[int, float]] = {}  # the failures by silence, and when the last one was seen
         self.is_on_failed_node: Callable[[str], bool] = lambda _: False
+        self.are_peers_running: Callable[[], bool] = lambda: False
+        self.audio = RelayAudioWatch(client)
+        self._next_statistics_at: dict[str, float] = {}
 
     def ping(self, relay_name: str) -> None:
         """Ping a relay, unless a ping is pending."""
@@ -90,14 +97,33 @@ class RelayLiveness:
 
     def has_failed(self, relay_name: str) -> bool:
         """Return True if a relay's established calls must move."""
-        silence = self._silences.get(relay_name)
-        is_certain = silence is not None and (silence.is_port_closed or silence.is_too_long)
-        return self.is_silent(relay_name) and (is_certain or self.is_on_failed_node(relay_name))
+        is_overdue = relay_name in self._silences and self._silences[relay_name].is_too_long
+        return self.is_silent(relay_name) and (is_overdue or self.has_proof_of_failure(relay_name))
+
+    def has_proof_of_failure(self, relay_name: str) -> bool:
+        """Return True if more than silence shows that a relay has failed: its port is closed, or its node is down."""
+        is_port_closed = relay_name in self._silences and self._silences[relay_name].is_port_closed
+        return is_port_closed or self.is_on_failed_node(relay_name)
+
+    def check_final_timeout(self, relay_name: str) -> None:
+        """Log a warning if a relay that has lost a session ends sessions by age, because a move starts a new one."""
+        worker = self._client.worker
+
+        def on_response(response: Any) -> None:
+            with suppress(LookupError, TypeError):
+                if count := response[b"statistics"][b"totalstatistics"][b"finaltimeoutsessions"]:
+                    event = "rtpengine's final-timeout does not end calls: set [dialog] default_timeout"
+                    worker.log.warning(event, engine=relay_name, sessions=count)
+
+        if relay_name in self._client.relays_by_name and worker.now >= self._next_statistics_at.get(relay_name, 0.0):
+            self._next_statistics_at[relay_name] = worker.now + _STATISTICS_INTERVAL_S
+            self._client.send_command(relay_name, {"command": "statistics"}, on_response, True)
 
     def silent_for_ms(self, relay_name: str) -> int:
-        """Return for how long this worker has missed a relay's responses; 0 if it has not."""
-        silence = self._silences.get(relay_name)
-        return 0 if silence is None else int((self._client.worker.now - silence.since) * 1_000)
+        """Return for how long a relay has not responded to this worker, or has received no audio; else 0."""
+        if (silence := self._silences.get(relay_name)) is None:
+            return self.audio.silent_for_ms(relay_name)
+        return int((self._client.worker.now - silence.since) * 1_000)
 
     def query_session(self, relay_name: str, session_id: bytes, on_result: Callable[[NgResponse | None], None]) -> None:
         """Ask a relay whether it has a session.
@@ -125,3 +151,4 @@ class RelayLiveness:
                 del self._silences[name]
         for name in dict.fromkeys([*filter(client.is_relay_down, client.relays_by_name), *self._silences]):
             self._send_ping(name)
+        self.audio.tick()

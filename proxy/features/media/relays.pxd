@@ -57,4 +57,4 @@ cdef class MediaRelayClient(TimerOwner):
     @cython.locals(fields=dict, command=NgCommand)
     cpdef delete_session(self, str relay_name, bytes session_id, object on_response, bytes tag=*)
 
-cpdef dict parse_ng_response(bytes body)
+cpdef dict parse_ng_response(bytes body, bint is_for_delete=*)

@@ -30,23 +30,15 @@ MAX_SESSION_DELETES_PER_TICK: Final = 200
 # The dialog sweep ends all calls of one second at once. The responses, each with a few kB of
 # statistics, would overflow the socket, and responses to offers would be lost with them.
 MAX_SESSION_DELETES_IN_FLIGHT: Final = 32
-# Any other key of a response is skipped. All but the first line are for quality.py and one_way_audio.py.
-_USED_RESPONSE_KEYS: Final = KeyFilter(
-    [
-        *(b"sdp", b"result", b"error-reason", b"recordings"),
-        *(b"created", b"last signal", b"tag", b"medias", b"type", b"flags", b"streams", b"stats", b"packets"),
-        *(
-            b"last packet",
-            b"advertised endpoint",
-            b"address",
-            b"ingress SSRCs",
-            b"average MOS",
-            b"packet loss",
-            b"jitter",
-        ),
-    ],
-    open_keys=[b"tags", b"SSRC"],
+# Any other key of a response is skipped. Every call ends with a `delete`, whose response is large.
+_RESULT_KEYS: Final = (b"sdp", b"result", b"error-reason", b"recordings")
+_QUALITY_KEYS: Final = (  # for quality.py and one_way_audio.py
+    *(b"created", b"last signal", b"tag", b"medias", b"type", b"flags", b"streams", b"stats", b"packets"),
+    *(b"last packet", b"advertised endpoint", b"address", b"ingress SSRCs", b"average MOS", b"packet loss", b"jitter"),
 )
+_MONITORING_KEYS: Final = (b"endpoint", b"port", b"errors", b"statistics", b"totalstatistics", b"finaltimeoutsessions")
+_DELETE_RESPONSE_KEYS: Final = KeyFilter([*_RESULT_KEYS, *_QUALITY_KEYS], [b"tags", b"SSRC"])
+_OTHER_RESPONSE_KEYS: Final = KeyFilter([*_RESULT_KEYS, *_QUALITY_KEYS, *_MONITORING_KEYS], [b"tags", b"SSRC"])
 UNPARSABLE_NG_RESPONSE_ERROR: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 
 NgResponse = dict[bytes, Any]
@@ -205,7 +197,7 @@ class MediaRelayClient(TimerOwner):
         if self.silences:
             self.silences.pop(command.relay_name, None)
         self.set_relay_health(command.relay_name, False)
-        response = parse_ng_response(body)
+        response = parse_ng_response(body, command.is_delete_command)
         if response.get(b"result") == b"error" and not command.is_error_expected:
             self.worker.counters.add(MEDIA_RELAY_ERROR_RESPONSES, 1)
             reason = response.get(b"error-reason")
@@ -300,10 +292,10 @@ def _return_zero(*_: object) -> int:
     return 0
 
 
-def parse_ng_response(body: bytes) -> NgResponse:
+def parse_ng_response(body: bytes, is_for_delete: bool = True) -> NgResponse:
     """Decode a relay's response; a malformed one is returned as an error response."""
     try:
-        response = bencode_loads(body, _USED_RESPONSE_KEYS)
+        response = bencode_loads(body, _DELETE_RESPONSE_KEYS if is_for_delete else _OTHER_RESPONSE_KEYS)
     except ValueError:
         return UNPARSABLE_NG_RESPONSE_ERROR
     if not isinstance(response, dict) or not isinstance(response.get(b"sdp", b""), bytes):

@@ -24,16 +24,20 @@ cdef class PendingSdpRewrite:
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
+    @cython.locals(is_foreign=bint)
     cdef _assign_relay(self, str relay_name, MediaSession session)
     @cython.locals(is_answer=bint, is_new_to_relay=bint, sender_tag=bytes, command=dict)
     cdef send_command(self, MediaSession session)
-    @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes)
+    @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes, is_answer=bint)
     cpdef _on_relay_response(self, dict ng_response)
     cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
     @cython.locals(is_last_attempt=bint, must_leave=bint)
     cdef bint _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp) except -1
+    cdef _note_answerer(self, MediaSession session)
     cdef _fail(self)
 
+cdef bint _has_hung_up(Dialog dialog) except -1
+cdef bint _may_have_failed_over(Dialog dialog) except -1
 cdef bytes _sdp_for_relay(MediaSession session, bytes sender_tag, bytes sdp)
 @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
                rewrite=PendingSdpRewrite)

@@ -36,19 +36,29 @@ from proxy.features.media.move_state import (
     repeats_replaced_answer,
     request_move,
 )
+from proxy.features.media.relay_location import is_on_peer_loopback, put_media_node
 from proxy.features.media.relays import NgResponse, ignore_response, is_unknown_session
 from proxy.features.media.sdp_origin import continue_origin_of
-from proxy.features.media.session import MediaSession, PartySdp, decode_media_session, sender_receiver_tags
+from proxy.features.media.session import (
+    RELEASED_SESSION,
+    MediaSession,
+    PartySdp,
+    decode_media_session,
+    sender_receiver_tags,
+)
 from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import SDPS_FAILED_ON_ALL_MEDIA_RELAYS
 from proxy.sip.message import Message
+from proxy.sip.placeholder_sdp import build_hold_sdp
 from proxy.sip.sdp import extract_sdp
+from proxy.sip.sdp_dtmf import with_dtmf_of
 from proxy.sip.sdp_streams import fit_streams
 
 # gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
 SdpRewriteCallback = Callable[[bytes | None], None]
 SDP_TO_REMOVE: Final = b"-"  # also for that callback
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
+_DTMF_FORMAT: Final = b" telephone-event/"
 _MAX_WRITE_ATTEMPTS: Final = 8  # two seconds of retries
 
 
@@ -59,11 +69,8 @@ def rewrite_sdp(
     text = extract_sdp(message)
     is_relevant = len(text) > 0 or (message.method == "INVITE" and not 0 < message.status < 200)
     current_dialog = media.reload_dialog(dialog) if is_relevant else None
-    if current_dialog is None or not is_media_anchored(current_dialog):
-        is_obsolete = (
-            current_dialog is not None and not current_dialog.is_live and _repeats_2xx(current_dialog, message)
-        )
-        callback(SDP_TO_REMOVE if is_obsolete else b"")
+    if current_dialog is None or not is_media_anchored(current_dialog) or _has_hung_up(current_dialog):
+        callback(_sdp_without_session(media, current_dialog or dialog, message, text) if text else b"")
         return
     session = load_media_session(current_dialog)
     if not text:
@@ -85,12 +92,32 @@ def rewrite_sdp(
         rewrite = PendingSdpRewrite(media, current_dialog, message, text, callback, receiver)
         if session.has_branch(receiver.via_branch) and receiver.sender_tag in session.sdp_by_tag:
             rewrite.repeat_offer(session)
+        elif session.relay_name and not session.carries_sdp_answer(message) and _may_have_failed_over(current_dialog):
+            rewrite.send_after_failover(session)
         else:
             rewrite.send_sdp_to_relay(session)
 
 
+def _has_hung_up(dialog: Dialog) -> bool:
+    return not dialog.is_live and dialog.answered_ms > 0
+
+
+def _may_have_failed_over(dialog: Dialog) -> bool:
+    return dialog.node != dialog.store.rules.node_id or dialog.get_optional_field(b"media_node") != b""
+
+
+def _sdp_without_session(media: MediaAnchor, dialog: Dialog, message: Message, sdp: bytes) -> bytes:
+    """Return what replaces an SDP that no relay rewrites. After an anchored call, it must not show its sender."""
+    if not dialog.is_live and _repeats_2xx(dialog, message):
+        return SDP_TO_REMOVE
+    if not is_media_anchored(dialog) and dialog.media_relay_state != RELEASED_SESSION:
+        return b""
+    inactive = build_hold_sdp(sdp, media.worker.server_identity.advertised_addresses[0])
+    return SDP_TO_REMOVE if inactive == sdp else inactive
+
+
 def _repeats_2xx(dialog: Dialog, message: Message) -> bool:
-    """Return True for a 2xx from a callee that has answered. After the call, no relay would hide its address."""
+    """Return True for a 2xx from a callee that has answered."""
     callee = dialog.find_party(message.to_tag) if message.status >= 200 and message.cseq == dialog.invite_cseq else None
     return callee is not None and callee.answered_at_ms > 0 and not callee.flags & LEG_FLAG_2XX_MISSED
 
@@ -153,16 +180,49 @@ class PendingSdpRewrite:
         The offer would recreate a lost session with new ports, which the callee ignores in a retransmitted INVITE.
         So that INVITE keeps the stored SDP, and the call moves when it is answered.
         """
+        stored = session.sdp_by_tag[self.receiver.sender_tag].rewritten_sdp
+
+        def on_response(current: MediaSession, response: NgResponse | None) -> None:
+            if response is None or is_unknown_session(response):
+                self.callback(stored)
+            else:
+                self.send_sdp_to_relay(current)
+
+        self._query_session(session, on_response)
+
+    def send_after_failover(self, session: MediaSession) -> None:
+        """Send an offer in a call that another node may have anchored on its own relay.
+
+        It would recreate that session here under the same ID. If the other node took the call back, it would
+        then mistake what is left on its relay for the session in use. So the call moves to a session with a new ID.
+        """
+
+        def on_response(current: MediaSession, response: NgResponse | None) -> None:
+            is_missing = response is not None and is_unknown_session(response)
+            if is_missing and current.relay_call_id_suffix == session.relay_call_id_suffix:  # not yet by another branch
+                self.is_subsequent_offer = current.has_sdp_of_both_parties(self.receiver.sender_tag, self.receiver.tag)
+                if current.sdp_by_tag:
+                    self._request_move(current, NODE_FAILOVER)
+                self._assign_relay(current.relay_name, current)
+            self.send_sdp_to_relay(current)
+
+        if is_on_peer_loopback(self.dialog, session.relay_name) and not is_reinviting(self.dialog):
+            self._query_session(session, on_response)
+        else:
+            self.send_sdp_to_relay(session)
+
+    def _query_session(
+        self, session: MediaSession, on_result: Callable[[MediaSession, NgResponse | None], None]
+    ) -> None:
+        """Ask the relay for a session, and pass on the response with the call's session as of then."""
 
         def on_response(response: NgResponse | None) -> None:
             dialog = self.media_anchor.reload_dialog(self.dialog)
             if dialog is None or not is_media_anchored(dialog):
                 self.callback(None)
-            elif response is None or is_unknown_session(response):
-                self.callback(session.sdp_by_tag[self.receiver.sender_tag].rewritten_sdp)
             else:
                 self.dialog = dialog
-                self.send_sdp_to_relay(load_media_session(dialog))
+                on_result(load_media_session(dialog), response)
 
         session_id = call_id_at_media_relay(self.dialog, session.relay_call_id_suffix)
         query: dict[str, BencodeValue] = {"command": "query", "call-id": session_id}
@@ -221,11 +281,16 @@ class PendingSdpRewrite:
         This comes before the first command, so that another worker can delete the session after a
         crash.
         """
+        is_foreign = _may_have_failed_over(self.dialog) and is_on_peer_loopback(self.dialog, relay_name)
         if session.sdp_by_tag:
             session.move_to_relay(relay_name, self.media_anchor.worker.wall_ms)
         else:
             session.relay_name = relay_name
+            if is_foreign:
+                session.relay_call_id_suffix = str(self.media_anchor.worker.wall_ms)
         store_media_session(self.dialog, session)
+        if is_foreign and not self.is_subsequent_offer:  # such an offer may be rejected, and the call return
+            self.dialog.update_or_retry(put_media_node)
 
     def send_command(self, session: MediaSession) -> None:
         """Send the offer or answer command to the session's media relay."""
@@ -233,6 +298,8 @@ class PendingSdpRewrite:
         self.sent_command_count += 1
         is_answer, sender_tag = session.carries_sdp_answer(self.message), self.receiver.sender_tag
         self.sdp_for_relay = _sdp_for_relay(session, sender_tag, self.sdp)
+        if is_answer:
+            self._note_answerer(session)
         command = self.receiver.build_command(self.dialog, session, self.sdp_for_relay, is_answer)
         if self.receiver.via_branch:
             command["via-branch"] = self.receiver.via_branch
@@ -248,6 +315,11 @@ class PendingSdpRewrite:
             self._replay_offer(command)
         else:
             self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
+
+    def _note_answerer(self, session: MediaSession) -> None:
+        """Record the tag of an early answer, or of any answer after one. Most calls have neither."""
+        if 0 < self.message.status < 200 or b"=" in session.branches:
+            session.add_answerer(self.message.branch, self.receiver.sender_tag)
 
     def _replay_offer(self, answer: dict[str, BencodeValue]) -> None:
         """Create the session for an answer by repeating its offer, so that the offerer gets an SDP that it can use."""
@@ -279,9 +351,12 @@ class PendingSdpRewrite:
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:
-                rewritten_sdp = self.receiver.finish_sdp(
-                    session, rewritten_sdp, session.carries_sdp_answer(self.message)
-                )
+                is_answer = session.carries_sdp_answer(self.message)
+                if is_answer and session is not self.session:
+                    self._note_answerer(session)
+                if is_answer and rewritten_sdp.count(_DTMF_FORMAT) < self.sdp.count(_DTMF_FORMAT):
+                    rewritten_sdp = with_dtmf_of(rewritten_sdp, self.sdp, session.sdp_from(self.receiver.tag))
+                rewritten_sdp = self.receiver.finish_sdp(session, rewritten_sdp, is_answer)
                 previous = session.sdp_by_tag.get(self.receiver.sender_tag)
                 if previous is not None and previous.rewritten_sdp and current_dialog.answered_ms:
                     rewritten_sdp = continue_origin_of(previous.rewritten_sdp, rewritten_sdp)

@@ -42,12 +42,14 @@ _RARE_BYTES_FIELDS: Final = {
     b"before": "rollback_sdp",
     b"link": "separate_link_tag",
 }
+RELEASED_SESSION: Final = b"-"  # replaces the session of an ended call, and decodes as an empty one
 LINK_TAG_SUFFIX: Final = b"-link"
 _REPLACED_PARTY_KEY: Final = b"replaced party"  # in `sdp_by_tag`; a tag has no space
 _DTLS_ACTIVE: Final = b"a=setup:active"
 _DTLS_PASSIVE: Final = b"a=setup:passive"
 _FAX_MEDIA_LINE: Final = b"m=image "
 _ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+_SHORT_TOKEN_PATTERN: Final = re.compile(rb"[^\s=>]{1,80}")
 _encode_buffer = BytesBuilder()
 
 
@@ -69,6 +71,7 @@ class PartySdp:
         self.received_sdp = received_sdp
         self.rewritten_sdp = rewritten_sdp
         self.dtls_role = b""  # the party's negotiated role, as an `a=setup` attribute
+        self.nat_mapping = b""  # what an earlier relay has learned; see nat_mapping.py
         self.is_known_to_relay = False  # the current relay session has had an SDP with this party's tag
 
 
@@ -94,7 +97,9 @@ class MediaSession:
         self.offerer_tag = b""  # tag of the party that made the last offer
         self.answerer_tag = b""  # tag of the party that answered it; b"": no answer yet
         self.rollback_sdp = b""  # the offerer's previous SDP, for rollback
-        self.branches = b""  # Via branches of the INVITE that have their own offer
+        # Via branches of the INVITE that have their own offer. Each follows a space, and may end in "=FIRST>LATER" with
+        # the To tags that have answered on it.
+        self.branches = b""
         self.separate_link_tag = b""  # tag of the party that a separate `Link` has replaced
         self.sdp_by_tag: dict[bytes, PartySdp] = {}
 
@@ -125,6 +130,7 @@ class MediaSession:
             _append_bytes_pair_if_set(pairs, b"received", party_sdp.received_sdp)
             _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
             _append_bytes_pair_if_set(pairs, b"setup", party_sdp.dtls_role)
+            _append_bytes_pair_if_set(pairs, b"nat", party_sdp.nat_mapping)
             if party_sdp.received_sdp and not party_sdp.is_known_to_relay:
                 add_pair(pairs, b"unknown", b"1")
         if not pairs.length:
@@ -157,6 +163,10 @@ class MediaSession:
         party_sdp = self.sdp_by_tag[tag]
         return party_sdp.received_sdp.replace(b"a=setup:actpass", party_sdp.dtls_role or b"a=setup:actpass")
 
+    def is_dtls_server(self, tag: bytes) -> bool:
+        """Return True if the party with this tag has negotiated the passive DTLS role."""
+        return tag in self.sdp_by_tag and self.sdp_by_tag[tag].dtls_role == _DTLS_PASSIVE
+
     def exchanged_sdps(self, tag: bytes, peer_tag: bytes) -> tuple[bytes, bytes]:
         """Return the last SDPs between the party with `tag` and the relay, the answer first; empty if unknown."""
         received = self.sdp_by_tag.get(peer_tag, PartySdp()).rewritten_sdp
@@ -164,7 +174,27 @@ class MediaSession:
 
     def tag_at_relay(self, tag: bytes) -> bytes:
         """Return the tag under which the media relay knows the leg with this From or To tag."""
-        return tag + LINK_TAG_SUFFIX if tag and tag == self.separate_link_tag else tag
+        if tag and tag == self.separate_link_tag:
+            return tag + LINK_TAG_SUFFIX
+        if b">" in self.branches:
+            for entry in self.branches.split():
+                tags = entry.partition(b"=")[2].split(b">")
+                if tag in tags[1:]:
+                    return bytes(tags[0])
+        return tag
+
+    def add_answerer(self, branch: bytes, tag: bytes) -> None:
+        """Record a callee's tag for a Via branch. A later tag, as from a forking PBX, shares the leg of the first.
+
+        All of them have the offer with that leg's ports, and rtpengine before 13.1 would give each a leg of its own.
+        """
+        entries = self.branches.split(b" ")
+        for index, entry in enumerate(entries):
+            name, separator, tags = entry.partition(b"=")
+            has_room = tags.count(b">") < MAX_PARTIES_WITH_STORED_SDP and _SHORT_TOKEN_PATTERN.fullmatch(tag)
+            if branch and name == branch and has_room and tag not in tags.split(b">"):
+                entries[index] += (b">" if separator else b"=") + tag
+        self.branches = b" ".join(entries)
 
     def relay_knows(self, tag: bytes) -> bool:
         """Return True if the current relay session has a leg with this party's tag."""
@@ -371,6 +401,8 @@ def _read_session(text: bytes) -> MediaSession:
             session.branches = value
         elif slice_equals(p, start, end, b"engine"):
             session.relay_name = value.decode("utf-8", "replace")
+        elif slice_equals(p, start, end, b"nat"):
+            party_sdp.nat_mapping = value
         elif slice_equals(p, start, end, b"unknown"):
             party_sdp.is_known_to_relay = False
         elif (name := p[start:end]) in _RARE_BYTES_FIELDS:

@@ -1,40 +1,44 @@
-"""Checks after a move that the new relays receive audio from each party that should send some."""
+"""Checks after a move that the new relays exchange audio with both parties, and tries the remedies if not."""
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Callable
 from typing import Final
 
-from proxy.dialog.view import Party
+from proxy.dialog.dialog import Dialog
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.commands import call_id_at_media_relay
-from proxy.features.media.move_state import put_missing_audio
-from proxy.features.media.quality import count_packets_from
-from proxy.features.media.relays import NgResponse
+from proxy.features.media.move_state import NO_AUDIO_AT_RELAY, MediaMove, put_missing_audio
 from proxy.features.media_moves.conversation import Conversation
-from proxy.features.media_moves.offer import MoveOffer
-from proxy.features.uac.change import Change, Outcome, Result, Urgency
+from proxy.features.media_moves.party_audio import Activities, PartyAudio, query_parties
+from proxy.features.media_moves.remedies import Remedy
+from proxy.features.media_moves.risks import Risk, find_encryption_risk
 from proxy.features.uac.leg import Legs
 from proxy.limits.counters import MEDIA_MOVES_WITHOUT_AUDIO
-from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
 from proxy.transaction.timers import TimerOwner
 
+_EARLY_CHECK_S: Final = 0.25  # for a party that is likely to need a remedy
 _INTERVAL_S: Final = 1.0
-_REMEDY_ROUND: Final = 2  # by then, an ICE or DTLS handshake has had its time
-_LAST_ROUND: Final = 5
+_REPEAT_OFFER_AFTER_S: Final = 2.0  # by then, an ICE or DTLS handshake has had its time
+_DURATION_S: Final = 5.0
+_MIN_PACKETS_AS_PROOF: Final = 5  # a muted phone may send a few to open its NAT
 
 
 class AudioCheck(TimerOwner):
-    """Queries the relays every second until both parties send, or the CDR says that they do not."""
+    """Queries the relays until each party has sent what it must, or the CDR says that it has not."""
 
-    def __init__(self, media: MediaAnchor, key: bytes) -> None:
-        self._media, self._worker, self._key = media, media.worker, key
-        self._legs, self._round = self._worker.features[Legs], 0
-        self._wait()
+    def __init__(self, media: MediaAnchor, conversation: Conversation, move: MediaMove) -> None:
+        self._media, self._worker, self._move = media, media.worker, move
+        self._legs, self._key = self._worker.features[Legs], conversation.calls[0].key
+        self._waited_s = 0.0
+        self._tried: set[tuple[int, Callable[[Remedy], None]]] = set()  # by party index
+        self._risks = [find_encryption_risk(conversation, party) for party in conversation.parties]
+        audios = [PartyAudio(conversation, party) for party in conversation.parties]
+        is_urgent = Risk.SDES_ROLLOVER in self._risks or any(map(_only_listens_behind_nat, audios))
+        self._wait(_EARLY_CHECK_S if is_urgent else _INTERVAL_S)
 
-    def _wait(self) -> None:
-        self._round += 1
-        self._worker.transaction_layer.timers.start(self._worker.now, _INTERVAL_S, self, 0)
+    def _wait(self, seconds: float = _INTERVAL_S) -> None:
+        self._waited_s += seconds
+        self._worker.transaction_layer.timers.start(self._worker.now, seconds, self, 0)
 
     def _load_conversation(self) -> Conversation | None:
         """Return the conversation, unless it has ended or is changing again."""
@@ -45,66 +49,66 @@ class AudioCheck(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Query the relay that each party sends to."""
+        if (conversation := self._load_conversation()) is not None:
+            query_parties(self._media, conversation, self._on_activities)
+
+    def _on_activities(self, activities: Activities) -> None:
         if (conversation := self._load_conversation()) is None:
             return
-        senders = [party for party in conversation.parties if _should_send(conversation, party)]
-        counts: dict[int, int | None] = {}
-        queries: dict[tuple[str, bytes], dict[int, bytes]] = {}  # the tags by party index, for each session
-        for party in senders:
-            call, session, tag = conversation.find_nearest_session(party)
-            session_id = call_id_at_media_relay(call, session.relay_call_id_suffix)
-            index = [each.reference for each in conversation.parties].index(party.reference)
-            queries.setdefault((session.relay_name, session_id), {})[index] = session.tag_at_relay(tag)
-
-        def on_response(tags: dict[int, bytes], response: NgResponse | None) -> None:
-            counts.update({index: count_packets_from(response, tag) for index, tag in tags.items()})
-            if len(counts) == len(senders):
-                self._on_counts(counts)
-
-        for (relay_name, session_id), tags in queries.items():
-            self._media.relay_client.liveness.query_session(relay_name, session_id, partial(on_response, tags))
-
-    def _on_counts(self, counts: dict[int, int | None]) -> None:
-        """Decide on the packet counts by party index. None, which proves nothing, ends the check."""
-        silent, conversation = [index for index, count in counts.items() if count == 0], self._load_conversation()
-        if not silent or conversation is None:
+        audios = [PartyAudio(conversation, party) for party in conversation.parties]
+        most_packets = max(sent.packets if sent else 0 for sent in activities)
+        if self._move.cause == NO_AUDIO_AT_RELAY and most_packets >= _MIN_PACKETS_AS_PROOF:
+            self._media.relay_client.liveness.audio.on_audio_elsewhere(self._move.source.decode("utf-8", "replace"))
+        silent = {
+            index: sent.is_undecryptable
+            for index, (sent, audio) in enumerate(zip(activities, audios, strict=True))
+            if sent is not None and (sent.is_undecryptable or not sent.packets)
+            if audio.should_send or _only_listens_behind_nat(audio)
+        }
+        if not silent or self._waited_s >= _DURATION_S:
+            self._report(conversation, audios, silent)
             return
-        if self._round == _LAST_ROUND:
-            self._report(conversation, silent)
-            return
-        # A party that has locked on to the old relay's last packets looks again after another offer.
-        if self._round == _REMEDY_ROUND and any(counts.values()):
-            self._repeat_offer(conversation, silent[0])
+        for index, is_undecryptable in silent.items():
+            remedy = self._choose_remedy(audios[index], is_undecryptable, most_packets > 0)
+            if remedy is not None and (index, remedy) not in self._tried:
+                self._tried.add((index, remedy))
+                remedy(Remedy(self._media, self._load_conversation, index, self._wait))
+                return
         self._wait()
 
-    def _repeat_offer(self, conversation: Conversation, index: int) -> None:
-        party, sender = conversation.parties[index], conversation.parties[1 - index]
-        offer = MoveOffer(self._worker, sender, True, conversation.negotiated_sdps(party))
+    def _choose_remedy(
+        self, audio: PartyAudio, is_undecryptable: bool, does_peer_send: bool
+    ) -> Callable[[Remedy], None] | None:
+        if is_undecryptable:
+            return Remedy.restart_stream
+        if not audio.should_send:
+            return Remedy.ask_to_send
+        return Remedy.repeat_offer if does_peer_send and self._waited_s >= _REPEAT_OFFER_AFTER_S else None
 
-        def on_result(result: Result) -> None:
-            if result.outcome is not Outcome.ACCEPTED:
-                offer.undo(party)
-
-        if sdp := conversation.sdp_from(sender):
-            change = Change(sdp, on_result, offer, urgency=Urgency.RESTORES_AUDIO, waits_out_glare=False)
-            self._legs.leg(party.reference).modify(change)
-
-    def _report(self, conversation: Conversation, silent: list[int]) -> None:
+    def _report(self, conversation: Conversation, audios: list[PartyAudio], silent: dict[int, bool]) -> None:
+        """Name the parties without audio in the CDRs. `silent` says by index whether a party is undecryptable."""
+        mute = [index for index in silent if audios[index].should_send]
+        behind_nat = [index for index in silent if audios[index].is_behind_nat and not silent[index]]
+        fixed_keys = [index for index, risk in enumerate(self._risks) if risk is Risk.SDES_KEY]
+        deaf = [index for index in sorted({*behind_nat, *fixed_keys}) if audios[index].should_receive]
+        if not (mute or deaf):
+            return
+        causes = [self._risks[index] for index in (*mute, *deaf) if self._risks[index] is not Risk.SDES_ROLLOVER]
+        causes += [Risk.SDES_ROLLOVER] * any(silent.values()) + [Risk.NAT] * bool(behind_nat)
+        cause = next(filter(None, causes), "")
         self._worker.counters.add(MEDIA_MOVES_WITHOUT_AUDIO, 1)
-        parties = [conversation.parties[index] for index in silent]
         for call in conversation.calls:
-            # In a bridged call, the other call's party has the role of the one that has left.
-            own = next(party for party in conversation.parties if party.dialog is call)
-            are_callers = [party.is_caller if party.dialog is call else not own.is_caller for party in parties]
-            call.update_or_retry(put_missing_audio, ["caller" if each else "callee" for each in are_callers])
+            senders, receivers = (_name_roles(conversation, call, indexes) for indexes in (mute, deaf))
+            call.update_or_retry(put_missing_audio, senders, receivers, str(cause))
 
 
-def _should_send(conversation: Conversation, party: Party) -> bool:
-    """Return True if a party's last offer and answer allow it to send audio."""
-    own, received = (
-        [stream for stream in parse_sdp(sdp).streams if stream.kind == "audio" and stream.port]
-        for sdp in (conversation.sdp_from(party), conversation.sdp_before_move(party))
-    )
-    if party.is_local or not own or not received:
-        return False
-    return "send" in own[0].direction and "recv" in received[0].direction and received[0].address not in NULL_ADDRESSES
+def _only_listens_behind_nat(audio: PartyAudio) -> bool:
+    return audio.is_behind_nat and audio.should_receive and not audio.should_send
+
+
+def _name_roles(conversation: Conversation, call: Dialog, indexes: list[int]) -> list[str]:
+    """Return the roles of parties in a call's CDR. The party of a bridged call has that of the one that has left."""
+    own = next(party for party in conversation.parties if party.dialog is call)
+    parties = [conversation.parties[index] for index in indexes]
+    are_callers = [party.is_caller if party.dialog is call else not own.is_caller for party in parties]
+    return ["caller" if is_caller else "callee" for is_caller in are_callers]

@@ -78,6 +78,11 @@ class Conversation:
         is_settled = all(call.state == DialogState.CONFIRMED and not call.transfer_state for call in self.calls)
         return is_settled and len(self.parties) == 2
 
+    @property
+    def can_return(self) -> bool:
+        """True if a move has created the current sessions, and has kept those before them."""
+        return all(session.previous_relay and call.media_before_move for call, session in self.sessions)
+
     def sdp_from(self, party: Party) -> bytes:
         """Return a party's latest SDP as the first relay on its way received it; empty if none is stored."""
         for call, session in sorted(self.sessions, key=lambda item: item[0] is not party.dialog):
@@ -102,9 +107,11 @@ class Conversation:
         session, _, peer_tag = self._find_original_session(party)
         return session.sdp_by_tag.get(peer_tag, PartySdp()).rewritten_sdp
 
-    def find_nearest_session(self, party: Party) -> tuple[Dialog, MediaSession, bytes]:
+    def find_nearest_session(self, party: Party, before_move: bool = False) -> tuple[Dialog, MediaSession, bytes]:
         """Return the call and the session to which a party sends its media, and its tag there. There must be one."""
         call, session = min(self.sessions, key=lambda item: item[0] is not party.dialog)
+        if before_move and call.media_before_move:
+            session = _read_session(call.media_before_move)
         return call, session, self._tag_in(call, party)
 
     def _find_original_session(self, party: Party) -> tuple[MediaSession, bytes, bytes]:

@@ -27,12 +27,17 @@ from proxy.features.media.move_state import (
     mark_early_move,
     put_interruption,
 )
+from proxy.features.media.nat_mapping import load_nat_mapping
+from proxy.features.media.relay_location import is_on_peer_loopback
 from proxy.features.media.relays import NgResponse
 from proxy.features.media.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media_moves.audio_check import AudioCheck
 from proxy.features.media_moves.conversation import Conversation, leading_key
+from proxy.features.media_moves.evidence import MoveEvidence
 from proxy.features.media_moves.offer import MoveOffer
-from proxy.features.media_moves.relay_choice import cause_to_move, choose_relay, is_on_peer_loopback
+from proxy.features.media_moves.relay_choice import cause_to_move, choose_relay
+from proxy.features.media_moves.risks import Risk
+from proxy.features.media_moves.trial import MoveTrial
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
 from proxy.features.uac.change import Change, Outcome, Result, Urgency
 from proxy.features.uac.dialog_client import OneShotCallback
@@ -64,7 +69,8 @@ class MoveRun:
         self._legs = self._worker.features[Legs]
         self._move = MediaMove(serial=-1)  # without a cause, no move is pending
         self._query_at_ms = self._reconnect_at_ms = self._busy_until_ms = 0
-        self._has_turn = False
+        self._has_turn = self._has_logged_risk = False
+        self._evidence = MoveEvidence(self._media)
         self._offers: list[MoveOffer] = []  # those accepted in this attempt
         self._split_since_ms = 0  # since when only one party has been on the new session; 0 if that is over
         self._has_returned_early = False  # the first party is back on the old session while the second is slow
@@ -134,14 +140,16 @@ class MoveRun:
     def _on_query_response(self, index: int, call: Dialog, relay_name: str, response: NgResponse | None) -> None:
         if not self._reload():
             return
-        cause, move = cause_to_move(call, relay_name, response), self._move
-        liveness = self._media.relay_client.liveness
+        move, liveness = self._move, self._media.relay_client.liveness
+        current = next((each for each in self.conversation.calls if each.key == call.key), call)
+        cause = cause_to_move(call, relay_name, response)
+        cause = cause or self._evidence.add_response(self.conversation, current, relay_name, response)
         if not cause:
             self._query(index + 1)
         elif cause == RELAY_UNREACHABLE and not liveness.has_failed(relay_name):
             self._query_at_ms = 0
             self._scheduler.pause(self, _POLL_MS)
-        elif all(call.media_relay_state != current.media_relay_state for current in self.conversation.calls):
+        elif all(call.media_relay_state != each.media_relay_state for each in self.conversation.calls):
             self._scheduler.pause(self, _POLL_MS)  # an offer or answer has crossed the query
         elif cause == move.cause:
             self._attempt_when_ready()
@@ -155,6 +163,8 @@ class MoveRun:
             move.cause, move.retry_at_ms, move.deadline_ms = cause, 0, 0
             if self._store():
                 self._attempt_when_ready()
+            if cause == SESSION_LOST:
+                liveness.check_final_timeout(relay_name)
 
     def _on_sessions_found(self) -> None:
         self._since_ms, cause = self._worker.wall_ms, self._move.cause
@@ -189,11 +199,24 @@ class MoveRun:
             self._end_call()
         elif now < move.retry_at_ms:
             self._scheduler.pause(self, min(move.retry_at_ms - now, _QUERY_INTERVAL_MS))
+        elif (risk := self._evidence.find_reason_to_stay(conversation, move)) is not None:
+            self._stay(risk)
         elif not self._is_ready():
             self._has_turn = False
             self._scheduler.pause(self, _POLL_MS)
         else:
             self._attempt_in_turn()
+
+    def _stay(self, risk: Risk) -> None:
+        """Drop a command, unless it only has to wait for a muted party. After a failure, wait for proof of it."""
+        if not self._has_logged_risk and (risk is not Risk.NAT or self._evidence.has_compared_samples):
+            self._has_logged_risk, call_id = True, self.conversation.calls[0].call_id
+            self._worker.log.warning("media is not moved unless forced", call_id=call_id, risk=str(risk))
+        self._has_turn = False
+        if self._move.cause == BY_COMMAND and risk is not Risk.NAT:
+            self._cancel()
+        else:
+            self._scheduler.pause(self, _QUERY_INTERVAL_MS)
 
     def _is_movable(self) -> bool:
         """Return True for an established call. Early media that has failed gets one attempt, by UPDATE."""
@@ -274,6 +297,8 @@ class MoveRun:
             call.media_before_move = call.media_relay_state
             relay_name = choose_relay(self._media.relay_client, call, session, self._move)
             session.move_to_relay(relay_name or session.relay_name, self._worker.wall_ms)
+            for tag, party_sdp in session.sdp_by_tag.items():
+                party_sdp.nat_mapping = load_nat_mapping(call, session.tag_at_relay(tag)) or party_sdp.nat_mapping
             session.relay_set_number = self._move.target_set.decode("ascii", "replace") or session.relay_set_number
             call.media_relay_state = session.encode()
 
@@ -330,14 +355,60 @@ class MoveRun:
         if needs_offer or (len(self._offers) < _MAX_OFFERS and offer.outdates(self._offers[-2])):
             self._has_returned_early = False
             self._send_offer(1 - index, self._on_offer_done)
-            return
+        elif talkers := self._list_talkers_on_trial():
+            on_result = partial(self._on_trial_result, self._worker.wall_ms)
+            MoveTrial(self._media, self._load_on_trial, talkers, on_result)
+        else:
+            self._complete()
+
+    def _complete(self) -> None:
         relay_name = next((session.relay_name for _, session in self.conversation.sessions), "")
         for call in self.conversation.calls:
             self._media.complete_move(call, relay_name)
             for observer in self._legs.client.observers:
                 observer.on_media_moved(call)
-        AudioCheck(self._media, self.key)
+        if self.conversation.is_established and self.conversation.sessions:
+            AudioCheck(self._media, self.conversation, self._move)
         self._scheduler.finish(self)
+
+    def _list_talkers_on_trial(self) -> list[int]:
+        """Return the indexes of the parties whose audio a move by command awaits before it gives up the old session."""
+        conversation, is_optional = self.conversation, self._move.cause == BY_COMMAND and not self._move.is_forced
+        if not (is_optional and conversation.is_established and conversation.can_return):
+            return []
+        return (
+            [] if any(party.is_local for party in conversation.parties) else self._evidence.list_talkers(conversation)
+        )
+
+    def _load_on_trial(self) -> Conversation | None:
+        call = self._legs.client.load_owned_dialog(self.key)
+        if call is None or self._offers[-1].has_conversation_changed(True):
+            return None
+        conversation = Conversation(self._legs.tracker, call)
+        return conversation if conversation.is_established and conversation.move == self._move else None
+
+    def _on_trial_result(self, since_ms: int, failed_index: int | None) -> None:
+        """Complete the move, or take both parties back to the old session, the one that has audio first."""
+        if not self._reload():
+            return
+        if failed_index is None or self._load_on_trial() is None:
+            self._complete()
+            return
+        move, party = self._move, self.conversation.parties[failed_index]
+        self._worker.counters.add(MEDIA_MOVE_FAILURES, 1)
+        self._worker.log.warning("cannot move media", call_id=party.dialog.call_id, party=party.address, audio="none")
+        move.retry_at_ms, move.failures = self._worker.wall_ms + _retry_delay_ms(move.failures), move.failures + 1
+        for call, session in self.conversation.sessions:
+            self._media.discard_session(call, session)
+
+        def on_first_returned(index: int, state_before: int, offer: MoveOffer, result: Result) -> None:
+            on_returned = partial(self._on_returned, True, since_ms)
+            if result.outcome is Outcome.ACCEPTED:
+                self._send_offer(1 - index, on_returned)
+            else:
+                on_returned(index, state_before, offer, result)
+
+        self._send_offer(1 - failed_index, on_first_returned, _restore_session_with_latest_sdps)
 
     def _may_old_session_work(self) -> bool:
         is_on_failed_node = self._media.relay_client.liveness.is_on_failed_node
@@ -372,14 +443,13 @@ class MoveRun:
         is_temporary = is_glare or (result.outcome is Outcome.UNDELIVERABLE and self._is_disconnected(party))
         delay_ms = round(result.retry_after_s * 1_000)
         if not is_temporary:
-            delay_ms = _RETRY_DELAYS_MS[min(move.failures, len(_RETRY_DELAYS_MS) - 1)]
+            delay_ms = _retry_delay_ms(move.failures)
             self._report_failure(party, STATUS_TIMEOUT if result.outcome is Outcome.TIMED_OUT else result.status)
         move.failures += delay_ms > 0
         move.failed_party, move.retry_at_ms = index + 1, self._worker.wall_ms + delay_ms
         sessions = self.conversation.sessions
         should_return = move.cause != SESSION_LOST and move.state == MoveState.of_only(1 - index)
-        can_return = all(session.previous_relay and call.media_before_move for call, session in sessions)
-        if not can_return or (move.state != MoveState.NOT_STARTED and not should_return):
+        if not self.conversation.can_return or (move.state != MoveState.NOT_STARTED and not should_return):
             offer.undo(party)
             self._end_attempt(False)
             return
@@ -414,6 +484,21 @@ class MoveRun:
             self._move.cause = b""
         if self._store(change):
             self._scheduler.pause(self, _POLL_MS)
+
+
+def _retry_delay_ms(failures: int) -> int:
+    return _RETRY_DELAYS_MS[min(failures, len(_RETRY_DELAYS_MS) - 1)]
+
+
+def _restore_session_with_latest_sdps(call: Dialog) -> None:
+    """Return to the old session. The parties may have changed their ports, keys and m= lines since they left it."""
+    latest = load_media_session(call)
+    _restore_session(call)
+    session = load_media_session(call)
+    for tag, party_sdp in session.sdp_by_tag.items():
+        party_sdp.received_sdp = latest.sdp_from(tag) or party_sdp.received_sdp
+    if session.relay_name:
+        call.media_relay_state = session.encode()
 
 
 def _restore_session(call: Dialog) -> None:

@@ -111,7 +111,7 @@ class Session:
         self.version += 1
         at = f"IN IP4 {self.endpoint.host}"
         self.local = f"v=0\r\no={self.sip.name} 1 {self.version} {at}\r\ns=-\r\nc={at}\r\nt=0 0\r\n"
-        self.local += self.endpoint.session_lines + "".join(sections)
+        self.local = self.endpoint.edit_sdp(self.local + self.endpoint.session_lines + "".join(sections))
         return self.local
 
 
@@ -134,6 +134,7 @@ class Endpoint:
         self.checker = OfferAnswerChecker()
         self.codecs = ["8"]  # in the order of its preference, which it keeps in an answer
         self.session_lines = ""  # further session attributes of its SDP
+        self.edit_sdp: Callable[[str], str] = str
         self.expects_guesses = False  # a new call with another profile is no violation
         self.call_status = self.reinvite_status = 200  # its responses
         self.update_status = 0  # 0 means the same as to a re-INVITE

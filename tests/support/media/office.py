@@ -66,7 +66,7 @@ class Office:
         tracker = self.world.worker.dialog_tracker
         return [tracker.get_dialog(key) for rows in iter_batches(tracker.store.table.scan, 100) for key, _ in rows]
 
-    def start_move(self, reason: str) -> None:
+    def start_move(self, reason: str, is_forced: bool = False) -> None:
         """Give the calls one of the `MOVE_REASONS`; they move as the time advances."""
         calls = [call for call in self.dialogs() if call.is_live and load_media_session(call).relay_name]
         if reason in ("restart", "crash"):
@@ -74,7 +74,7 @@ class Office:
         for call in calls:
             name = load_media_session(call).relay_name
             if reason == "command":
-                request_move(call, MediaMove(BY_COMMAND, self.world.worker.wall_ms, name.encode()))
+                request_move(call, MediaMove(BY_COMMAND, self.world.worker.wall_ms, name.encode(), is_forced=is_forced))
             elif reason != "restart":
                 self.unreachable_relays.add(name)
                 self.expected_warnings |= {"media relay is down", "media relay is up again"}

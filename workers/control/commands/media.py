@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.features.media.relay_audio import clear_suspicion
 from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD
@@ -51,6 +52,8 @@ class MediaCommands(GatewayTableCommands):
         else:
             set_relay_enabled(setid, entry, is_enabled, self._cluster_wide_gateway_states, now_ms)
         row = self._state_row(entry)
+        if is_enabled:
+            clear_suspicion(self._state_table, row)
         if enable == _ENABLE_AFTER_PROBE_ARGUMENT:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
         self._state_table.write_u32(

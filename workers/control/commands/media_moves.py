@@ -24,16 +24,16 @@ class MediaMoveCommands(MediaCommands, DialogCommandBase):
     """The media relay commands, with those that need the dialog table."""
 
     @command
-    def rtpengine_move(self, url: str, to: str = "") -> dict[str, int]:
+    def rtpengine_move(self, url: str, to: str = "", force: bool = False) -> dict[str, int]:
         """Empty an rtpengine instance: disable it for new calls, and move its calls.
 
-        `rtpengine_calls` shows the progress.
+        A call that might lose its audio stays, unless `force` is set. `rtpengine_calls` shows the progress.
         """
         source, target = self._require_relay(url), self._require_relay(to)
         calls = [each for each in self._iter_anchored_calls() if each[1].relay_name == source]
         self._check_targets(calls, target, None)
         self.rtpengine_enable(url, "0")
-        return self._start_moves(calls, target, None)
+        return self._start_moves(calls, target, None, force)
 
     @command
     def rtpengine_calls(self) -> list[dict[str, Any]]:
@@ -90,12 +90,13 @@ class MediaMoveCommands(MediaCommands, DialogCommandBase):
                 raise CommandError(SERVER_ERROR, f"Set {wanted} has no other rtpengine that is up and enabled")
 
     def _start_moves(
-        self, calls: list[tuple[Dialog, MediaSession]], target: str, new_set: int | None
+        self, calls: list[tuple[Dialog, MediaSession]], target: str, new_set: int | None, is_forced: bool = False
     ) -> dict[str, int]:
         owned, now_ms = [each for each in calls if each[0].is_owned()], wall_ms()
         target_set, started = b"" if new_set is None else b"%d" % new_set, 0
         for call, session in owned:
             move = MediaMove(BY_COMMAND, now_ms, session.relay_name.encode(), target.encode(), target_set)
+            move.is_forced = is_forced
             started += request_move(call, move)
             if started <= _MOVES_STARTED_AT_ONCE:  # the timekeeper paces the rest
                 request_media_check(self._process_context, call)

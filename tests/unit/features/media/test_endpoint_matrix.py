@@ -14,7 +14,7 @@ from zlib import crc32
 import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
-from tests.support.media.endpoint import PROTOCOLS
+from tests.support.media.endpoint import PROTOCOLS, Session
 from tests.support.media.offer_answer import streams_of
 from tests.support.media.office import MOVE_REASONS, Office
 from tests.support.sizes import IS_FULL_SIZE
@@ -44,6 +44,17 @@ def changed_late_offer(office, alice, bob):
     bob.call.port += 100
     bob.call.respond(200)
     return alice.call, bob.call
+
+
+def forking_pbx(office, alice, bob):
+    bob.call_status = 183
+    alice.dial("bob")
+    answering = Session(bob)
+    answering.sip.call_id, answering.sip.received = bob.calls[0].sip.call_id, bob.calls.pop(0).sip.received
+    answering.port += 100
+    answering.respond(200)
+    assert len(office.relay.ng_command("query", **{"call-id": office.relay.active_call_ids()[0]})[b"tags"]) == 2
+    return alice.call, answering
 
 
 def rejected_hold(office, alice, bob):
@@ -148,7 +159,7 @@ def pickup(office, alice, bob, carol):
 FEATURES = [
     *(call, late_offer, rejected_hold, click_to_dial, parking, direct_parking),
     *(blind_transfer, renegotiated_transfer_by_caller, attended_transfer, transfer_to_held_target),
-    *(transfer_rejected_by_transferee, transfers_with_music, pickup, changed_late_offer),
+    *(transfer_rejected_by_transferee, transfers_with_music, pickup, changed_late_offer, forking_pbx),
 ]
 
 
@@ -181,7 +192,7 @@ def assert_call_works(office, one, other):
     renegotiate(office, one, other)
     if old_sessions := {*office.relay.active_call_ids()}:
         kinds = "".join(phone.profile + phone.media[-1] for phone in office.phones)
-        office.start_move(MOVE_REASONS[crc32(kinds.encode()) % len(MOVE_REASONS)])
+        office.start_move(MOVE_REASONS[crc32(kinds.encode()) % len(MOVE_REASONS)], is_forced="dtls" in kinds)
         office.wait(2)
         office.unreachable_relays.clear()
         office.wait(2)

@@ -9,6 +9,8 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
+from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.move_state import NODE_FAILOVER
 from proxy.features.media_moves.relay_choice import cause_to_move
 from proxy.shm.shared_cluster_state import PEERS_RESYNC_PENDING, SharedClusterState
@@ -91,12 +93,60 @@ def test_running_transfer_survives_a_later_write_that_has_missed_it(tmp_path, tr
     assert not decode_dialog_record(b"", merge(running, read_as_peer(later_by=1))).transfer_state, "it has failed"
 
 
-@pytest.mark.parametrize(
-    ("tags", "cause"), [([b"alice2", b"bob"], b""), ([], b""), ([b"alice2", b"", b"other branch"], NODE_FAILOVER)]
-)
-def test_leftover_session_on_a_returning_nodes_relay_does_not_stop_the_move(tmp_path, tags, cause):
-    call = Call(proxy := MediaProxy(tmp_path, policy))
-    tracker = join_cluster(proxy)
-    call.set_up()
-    response = {b"result": b"ok", b"tags": {tag: {} for tag in tags}}
-    assert cause_to_move(find_dialog(tracker, call), "127.0.0.1:2223", response) == cause
+class TwoNodes:
+    """One dialog table that two nodes serve in turn, each with its own relay at the same loopback address."""
+
+    def __init__(self, tmp_path):
+        self.proxy = MediaProxy(tmp_path, self._ring_in_turn)
+        self.proxy.relay.name, self._sessions = "127.0.0.1:2223", {1: set(), 2: set()}
+        self.proxy.start_worker()
+        self.tracker = self.proxy.world.worker.dialog_tracker
+        self.fail_over_to(1)
+
+    async def _ring_in_turn(self, request):
+        if request.method != "INVITE" or request.in_dialog:
+            await policy(request)
+        elif request.anchor_media() and (await request.relay(request.lookup())).status >= 300:
+            request.relay(request.lookup("sip:carol@example.com"))
+
+    def fail_over_to(self, node):
+        self.tracker.store.rules, self.proxy.relay.calls = DialogTrackingSettings(node_id=node), self._sessions[node]
+
+    def finds_session(self, call):
+        """Return True if the serving node would take a session on its relay for the one that the parties use."""
+        dialog = find_dialog(self.tracker, call)
+        return call_id_at_media_relay(dialog, load_media_session(dialog).relay_call_id_suffix) in self.proxy.relay.calls
+
+
+@pytest.mark.parametrize("offer", ["new branch", "re-INVITE"])
+@pytest.mark.parametrize("is_replicated", [False, True], ids=["own sessions", "through Redis"])
+def test_session_that_a_peer_has_recreated_is_not_mistaken_for_the_leftover(tmp_path, offer, is_replicated):
+    call, carol = Call((nodes := TwoNodes(tmp_path)).proxy), nodes.proxy.phone("carol", 3)
+    call.send_invite() if offer == "new branch" else call.set_up()
+    sessions = {*call.relay.calls}
+    nodes.fail_over_to(2)
+    call.relay.calls |= sessions if is_replicated else set()
+    if offer == "new branch":
+        call.reply(call.bob, 486, "INVITE"), nodes.proxy.wait(0)
+        assert port_in(carol.last("INVITE")) == 14000
+    else:
+        call.request(call.alice, "INVITE", sdp(4000)), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert nodes.finds_session(call)
+    nodes.fail_over_to(1)
+    assert nodes.finds_session(call) == is_replicated
+    cause = cause_to_move(find_dialog(nodes.tracker, call), call.relay.name, {b"error-reason": b"Unknown call-id"})
+    assert is_replicated or cause == NODE_FAILOVER
+
+
+@pytest.mark.parametrize("is_anchored", [True, False])
+@pytest.mark.parametrize("is_released", [False])
+@pytest.mark.parametrize("method", ["INVITE", "UPDATE"])
+def test_answer_after_the_bye_shows_no_address_of_an_anchored_call(tmp_path, is_anchored, is_released, method):
+    call = Call(proxy := MediaProxy(tmp_path, policy), sdp(4000 if is_anchored else 6000))
+    call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
+    call.request(call.alice, method, call.offer), call.request(call.alice, "BYE"), call.reply(call.bob, 200, "BYE")
+    is_released and call.sweep(1)
+    call.relay.pop_commands(), call.reply(call.bob, 200, method, sdp(5002)), proxy.wait(0)
+    response = call.alice.received[-1]
+    assert (response.cseq_method, b"10.0.0.1" in response.body) == (method, not is_anchored)
+    assert not call.relay.pop_commands()

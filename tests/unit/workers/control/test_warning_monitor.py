@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from proxy.features.gateways.registration import STATE_WRONG_CREDENTIALS
+from proxy.features.media.relay_audio import _SUSPECTED_UNTIL
 from proxy.limits.counters import CURRENT_WARNINGS
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from tests.support.streams.pki import certificate
@@ -74,3 +75,5 @@ def test_media_relay_is_reported_while_down_and_enabled(context, tmp_path):
         table.write_u32(relay.state_table_row, IS_DISABLED_FIELD, is_disabled)
         monitor.check(0)
         assert [text.partition(": ")[0] for text in monitor.warnings] == expected
+    table.write_u64(relay.state_table_row, _SUSPECTED_UNTIL, 1 << 62), monitor.check(0)
+    assert [text.partition(": ")[0] for text in monitor.warnings] == ["media relay 127.0.0.8:2223 receives no audio"]

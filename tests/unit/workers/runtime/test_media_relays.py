@@ -113,6 +113,20 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
     )
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+def test_first_worker_pings_relays_that_no_call_uses(context, tmp_path: Path, is_first):
+    (tmp_path / "w").mkdir()
+    world, sent = World(tmp_path / "w"), []
+    updater = MediaRelayListUpdater(context, world.worker, SimpleNamespace(send=lambda relay, _: sent.append(relay)))
+    updater.configure_media_relays(build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7",)), {}), "")
+    workers = SimpleNamespace(serving_slots=lambda: [0, 1])
+    updater._process_context = SimpleNamespace(tables=SimpleNamespace(worker_table=workers), index=int(not is_first))
+    updater.ping_relays(), world.wait(1)
+    assert (bool(sent), world.worker.features[MediaAnchor].relay_client.is_relay_down("192.0.2.7:2223")) == (
+        is_first,
+    ) * 2
+
+
 @pytest.mark.parametrize("state", [PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE, PEERS_RESYNC_PENDING])
 @pytest.mark.parametrize(
     ("peer", "relay", "is_on_peer"),
