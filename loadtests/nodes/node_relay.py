@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
+import time
 from pathlib import Path
 from typing import Final
 
@@ -10,9 +12,8 @@ from loadtests.machine.namespaces import NamespaceNetwork
 from loadtests.nodes.rtpengine import RotatingRtpengine
 
 NG_PORT: Final = 2223
-_CUT_RULES: Final = f"""table ip cut {{
-    chain input {{ type filter hook input priority 0; udp dport {NG_PORT} drop; }}
-}}"""
+_DROP_RULES: Final = "table ip cut {{ chain {hook} {{ type filter hook {hook} priority 0; {match} drop; }}; }}"
+_RTP_PORTS: Final = "30000-59999"
 
 
 class NodeRelay:
@@ -39,5 +40,25 @@ class NodeRelay:
 
     def set_control_link(self, is_up: bool) -> None:
         """Drop or admit the commands of all nodes. RTP flows in both cases."""
+        self._load_rules(
+            "delete table ip cut" if is_up else _DROP_RULES.format(hook="input", match=f"udp dport {NG_PORT}")
+        )
+
+    def drop_fragments(self) -> None:
+        """Drop the responses that do not fit into one packet."""
+        self._load_rules(_DROP_RULES.format(hook="output", match=f"udp sport {NG_PORT} ip length > 1500"))
+
+    def drop_rtp(self) -> None:
+        """Drop the RTP that arrives, as if the public interface had failed. Commands still work."""
+        self._load_rules(_DROP_RULES.format(hook="input", match=f"udp dport {_RTP_PORTS} udp sport != {NG_PORT}"))
+
+    def pause(self, seconds: float) -> None:
+        """Stop the relay's process for a while."""
+        assert self._engine.process is not None
+        self._engine.freeze()
+        time.sleep(seconds)
+        self._engine.process.send_signal(signal.SIGCONT)
+
+    def _load_rules(self, rules: str) -> None:
         command = self._network.command_in_namespace(self._node, ["nft", "-f", "-"])
-        subprocess.run(command, input="delete table ip cut" if is_up else _CUT_RULES, text=True, check=True)
+        subprocess.run(command, input=rules, text=True, check=True)

@@ -45,6 +45,7 @@ net_interface {bare}
 module_path {modules}
 module g711.so
 module srtp.so
+{dtls_module}
 module sndfile.so
 module aufile.so
 module aubridge.so
@@ -134,6 +135,7 @@ class Baresip:
                 rtp_end=rtp + 19,
                 jitter_buffer="1-5" if has_jitter_buffer else "0-0",
                 modules=MODULES,
+                dtls_module="module dtls_srtp.so" * ("dtls_srtp" in more),
                 ctrl=self.ctrl_port,
                 directory=directory,
             )

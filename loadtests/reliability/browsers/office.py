@@ -44,14 +44,21 @@ route add local 203.0.113.0/24 dev lo
 """
 
 
+def install_pjsip() -> None:
+    """Download PJSIP if it is missing."""
+    if not (target := CLIENTS_DIR / "python").exists():
+        command = [sys.executable, "-m", "pip", "install", "--quiet", f"--target={target}", PJSIP]
+        subprocess.run(command, check=True, stdout=sys.stderr)
+
+
 def install_clients() -> None:
     """Download JsSIP, SIP.js and PJSIP if they are missing, and bundle the pages."""
     run = partial(subprocess.run, cwd=CLIENTS_DIR, check=True, stdout=sys.stderr)
     shutil.copytree(EXAMPLE / "phone", CLIENTS_DIR, dirs_exist_ok=True)
     shutil.copy(Path(__file__).with_name("web_clients.js"), CLIENTS_DIR)
-    if not (CLIENTS_DIR / "python").exists():
+    install_pjsip()
+    if not (CLIENTS_DIR / "node_modules").exists():
         run(["npm", "install", "--no-audit", "--no-fund", SIP_JS])
-        run([sys.executable, "-m", "pip", "install", "--quiet", "--target=python", PJSIP])
     run(["npm", "run", "--silent", "build"])
     run(["node_modules/.bin/esbuild", "web_clients.js", "--bundle", "--log-level=warning", "--outfile=clients.js"])
 
@@ -74,11 +81,11 @@ class Client:
 
     def expect_tone(self, tone_hz: int) -> None:
         """Wait until the decoded audio of the latest call is that tone."""
-        is_heard = wait_until(lambda: _is_tone(self.record(0.3)[-960:], tone_hz), TIMEOUT_S, 0.05)
+        is_heard = wait_until(lambda: is_tone(self.record(0.3)[-960:], tone_hz), TIMEOUT_S, 0.05)
         assert is_heard, f"{self.user} does not hear {tone_hz} Hz in {self.states()}"
 
 
-def _is_tone(samples: list[int], tone_hz: int) -> bool:
+def is_tone(samples: list[int], tone_hz: int) -> bool:
     """Return True if the audio is loud and has most of its energy at one frequency, in blocks of 10 ms."""
     phases = [cmath.exp(2j * math.pi * tone_hz * index / SAMPLE_RATE) for index in range(80)]
     blocks = [samples[start : start + 80] for start in range(0, len(samples), 80)]

@@ -46,7 +46,7 @@ class _Call(pjsua2.Call):
 
     def onCallMediaState(self, _: Any) -> None:
         if self.has_audio():
-            self.phone.microphone.startTransmit(self.getAudioMedia(0))
+            self.phone.microphone.startTransmit(self.getAudioMedia(-1))  # the first active stream
 
     def onCallReplaced(self, event: Any) -> None:
         event.newCall = _Call(self.phone, event.newCallId)
@@ -135,7 +135,7 @@ class Softphone(pjsua2.Account):
         recorder, deadline = pjsua2.AudioMediaRecorder(), monotonic() + seconds
         self.recording.unlink(missing_ok=True)  # the previous recorder may still write to it
         recorder.createRecorder(str(self.recording))
-        call.getAudioMedia(0).startTransmit(recorder)
+        call.getAudioMedia(-1).startTransmit(recorder)
         while monotonic() < deadline:
             self.endpoint.libHandleEvents(20)
         del recorder

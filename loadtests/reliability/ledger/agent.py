@@ -11,6 +11,7 @@ from typing import Final
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, T2, TRANSACTION_TIMEOUT_S, ReceivedSipMessage
 from loadtests.reliability.ledger.audio import AudioStream, AudioStreams
+from loadtests.reliability.ledger.habits import STREAM_CLASS_BY_HABIT, Habit
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 DOMAIN: Final = "example.com"
@@ -48,6 +49,8 @@ class Leg:
     bye_status: int = 0  # the response to its own BYE
     bye_completed_at: float = 0.0
     received_reinvite_count: int = 0
+    received_offer_count: int = 0  # in re-INVITEs and UPDATEs, whatever their result
+    habit: Habit = Habit.NONE
     is_reinviting: bool = False
     invite: Transaction | None = None
     audio: AudioStream | None = None
@@ -125,7 +128,8 @@ class UserAgent:
 
     def _open_audio(self, leg: Leg) -> None:
         if self.audio_streams is not None:
-            leg.audio = self.audio_streams.open(self.address[0], lambda: leg.is_up, lambda: leg.ended_at > 0)
+            kind = STREAM_CLASS_BY_HABIT.get(leg.habit, AudioStream)
+            leg.audio = self.audio_streams.open(self.address[0], lambda: leg.is_up, lambda: leg.ended_at > 0, kind)
 
     def receive(self, data: bytes) -> None:
         """Process one datagram."""
@@ -149,10 +153,10 @@ class UserAgent:
         leg = self._new_leg(f"<sip:{self.user}@{DOMAIN}>", f"sip:{DOMAIN}")
         self.send_request(leg, "REGISTER", on_response, f"Expires: {expires_s}\r\n")
 
-    def dial(self, number: str, host: str, headers: str = "") -> Leg:
+    def dial(self, number: str, host: str, headers: str = "", habit: Habit = Habit.NONE) -> Leg:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
-        self._legs[leg.call_id, leg.local_tag] = leg
+        self._legs[leg.call_id, leg.local_tag], leg.habit = leg, habit
         self._open_audio(leg)
         self.send_request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
@@ -385,20 +389,32 @@ class UserAgent:
             self._respond(transaction, 500)
         elif request.method == "INVITE" and leg.is_reinviting:
             self._respond(transaction, 491)
-        else:
+        elif not _has_offer(request) or self._admit_offer(transaction, leg):
             leg.remote_cseq, transaction.leg = cseq, leg
             if request.method == "INVITE":
                 self._invite_transactions[_invite_key(request)] = transaction
-                leg.apply_sdp(request)
                 leg.remote_target, leg.received_reinvite_count = (
                     request.contact_uri or leg.remote_target,
                     leg.received_reinvite_count + 1,
                 )
+            if _has_offer(request):
+                leg.apply_sdp(request)
             self._respond(transaction, 200)
             if request.method == "BYE":
                 leg.end("BYE")
             elif request.method == "NOTIFY" and request.body.startswith("SIP/2.0 200"):
                 leg.on_event("transferred")
+
+    def _admit_offer(self, transaction: Transaction, leg: Leg) -> bool:
+        """Return False if the leg's habit has disposed of a re-INVITE or an UPDATE."""
+        request, leg.received_offer_count = transaction.request, leg.received_offer_count + 1
+        if leg.habit is Habit.CHALLENGES and not request.get("proxy-authorization"):
+            self._respond(transaction, 407, _CHALLENGE_HEADER)
+        elif leg.habit is Habit.REJECTS or (leg.habit is Habit.UPDATE_ONLY and request.method == "INVITE"):
+            self._respond(transaction, 488)
+        else:
+            return leg.habit is not Habit.IGNORES
+        return False
 
     def _on_ack(self, ack: ReceivedSipMessage) -> None:
         server = self._server_transactions.get((ack.branch, "INVITE")) or self._invite_transactions.get(
@@ -425,7 +441,9 @@ class UserAgent:
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if is_invite and 100 < status < 300 else ""
-        body = _build_final_headers_and_body(leg.sdp if leg and is_invite and status == 200 else "")
+        body = _build_final_headers_and_body(
+            leg.sdp if leg and (is_invite or _has_offer(request)) and status in (183, 200) else ""
+        )
         data = f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
         transaction.status, transaction.retransmission_bytes = status, data
         if is_invite and status >= 200:
@@ -451,6 +469,10 @@ def describe_message(agent: UserAgent, verb: str, data: bytes) -> str:
 
 def _cseq(message: ReceivedSipMessage) -> str:
     return message.get("cseq").partition(" ")[0]
+
+
+def _has_offer(request: ReceivedSipMessage) -> bool:
+    return request.method in ("INVITE", "UPDATE") and bool(request.body)
 
 
 def _invite_key(request: ReceivedSipMessage) -> tuple[str, str, str]:

@@ -13,11 +13,11 @@ from typing import Any, Final
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 Period = tuple[float, float]
+Endpoint = tuple[str, int]
 OpenSocket = Callable[[str], Any]  # returns a non-blocking socket on a host's address
 _RTP_HEADER: Final = struct.Struct("!BBHII")
-_PCMU_FRAME: Final = b"\x55" * 160
 _MAX_DELAY_S: Final = 0.3  # a longer pause is silence, even if no packet is lost
-_ADDRESS_PATTERN, _PORT_PATTERN = re.compile(r"c=IN IP4 (\S+)"), re.compile(r"m=audio (\d+)")
+_ADDRESS_PATTERN, _PORT_PATTERN = re.compile(r"c=IN IP4 (\S+)"), re.compile(r"m=audio ([1-9]\d*)")
 _SDP: Final = (
     "v=0\r\no=- {ssrc} 1 IN IP4 {host}\r\ns=-\r\nc=IN IP4 {host}\r\nt=0 0\r\n"
     "m=audio {port} RTP/AVP 0\r\na=rtpmap:0 PCMU/8000\r\na=sendrecv\r\n"
@@ -71,35 +71,62 @@ def _open_udp_socket(host: str) -> socket.socket:
 class AudioStream:
     """One leg's RTP socket. Like a NAT, it admits packets only from addresses to which it has sent."""
 
+    is_muted = False
+    payload = b"\x55" * 160  # one frame of PCMU
+
     def __init__(self, host: str, ssrc: int, interval_s: float, open_socket: OpenSocket = _open_udp_socket) -> None:
         self.ssrc, self.reception = ssrc, Reception()
-        self.destinations: list[tuple[str, int]] = []  # from the received SDPs; the last is current
+        self.destinations: list[Endpoint] = []  # from the received SDPs; the last is current
         self.socket = open_socket(host)
-        self.sdp = _SDP.format(ssrc=ssrc, host=host, port=self.socket.getsockname()[1])
+        self.last_sdp = ""  # as received
+        self.sent_count = self._empty_polls = 0
+        self._own_sdp = _SDP.format(ssrc=ssrc, host=host, port=self.socket.getsockname()[1])
         self._interval_s = interval_s
-        self._sent_count = self._empty_polls = 0
+
+    @property
+    def sdp(self) -> str:
+        """The leg's offer or answer."""
+        return self._own_sdp
+
+    @property
+    def destination(self) -> Endpoint:
+        """Where the next packet goes."""
+        return self.destinations[-1]
 
     def on_sdp(self, sdp: str) -> None:
         """Send to the address in an offer or an answer from now on."""
         address, port = _ADDRESS_PATTERN.search(sdp), _PORT_PATTERN.search(sdp)
         if address and port:
             self.destinations.append((address[1], int(port[1])))
+            self.last_sdp = sdp
 
     def hears(self, sender: AudioStream, since: float) -> bool:
         """Return True if the latest packet came from `sender`, after the time `since`."""
         return self.reception.ssrc == sender.ssrc and self.reception.periods[-1][1] > since
 
+    def admits(self, source: Endpoint) -> bool:
+        """Return True if a packet from `source` is played."""
+        return source in self.destinations
+
+    def protect(self, packet: bytes) -> bytes:
+        """Return a packet as it is sent."""
+        return packet
+
+    def send(self, now: float) -> None:
+        """Send one packet."""
+        self.sent_count += 1
+        header = _RTP_HEADER.pack(0x80, 0, self.sent_count & 0xFFFF, int(now * 8_000) & 0xFFFF_FFFF, self.ssrc)
+        with suppress(OSError):
+            self.socket.sendto(self.protect(header + self.payload), self.destination)
+
     def exchange(self, now: float) -> None:
         """Send one packet, and read those that have arrived."""
-        self._sent_count += 1
-        timestamp = int(now * 8_000) & 0xFFFF_FFFF
-        header = _RTP_HEADER.pack(0x80, 0, self._sent_count & 0xFFFF, timestamp, self.ssrc)
-        with suppress(OSError, IndexError):
-            self.socket.sendto(header + _PCMU_FRAME, self.destinations[-1])
+        if self.destinations:
+            self.send(now)
         with suppress(BlockingIOError):
             while True:
                 packet, source = self.socket.recvfrom(2_048)
-                if source in self.destinations and len(packet) > _RTP_HEADER.size:
+                if self.admits(source) and len(packet) > _RTP_HEADER.size:
                     _, _, sequence, _, ssrc = _RTP_HEADER.unpack_from(packet)
                     is_late = (self._empty_polls - 2) * self._interval_s > _MAX_DELAY_S
                     self.reception.on_packet(now, ssrc, sequence, is_late)
@@ -117,9 +144,11 @@ class AudioStreams:
         self._ssrcs = count(1)
         self._open: set[AudioStream] = set()
 
-    def open(self, host: str, is_up: Callable[[], bool], has_ended: Callable[[], bool]) -> AudioStream:
+    def open(
+        self, host: str, is_up: Callable[[], bool], has_ended: Callable[[], bool], kind: type[AudioStream] = AudioStream
+    ) -> AudioStream:
         """Return the stream of a new leg, which sends while the leg is up."""
-        stream = AudioStream(host, next(self._ssrcs), self.interval_s, self._open_socket)
+        stream = kind(host, next(self._ssrcs), self.interval_s, self._open_socket)
         self._open.add(stream)
 
         def tick() -> None:

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
-from loadtests.reliability.ledger.audio import Period, find_silences
+from loadtests.reliability.ledger.audio import Period, Reception, find_silences
+from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 
@@ -19,6 +20,8 @@ _MAX_FAILOVER_DELAY_S: Final = 10.0
 _CDR_DURATION_TOLERANCE_S: Final = 1.0
 _MISSING_CDR_VIOLATION_TEXT: Final = "CDR missing"
 _MAX_OTHER_SILENCE_S: Final = 0.5  # at ten packets per second: the start and the end of a call, and one move
+_MAX_REMEDY_S: Final = 3.0  # for each recovery, until a further offer has cured a habit
+_MAX_UNEXPLAINED_S: Final = 6.0  # the server names a silent party after five seconds
 
 Cdr = Mapping[str, Any]
 
@@ -80,7 +83,8 @@ def audit_traffic(
             any(_find_call_violations(x)) for x in (original_call, original_call.transfer_target_call) if x is not None
         )
         call_faults = [*_find_call_violations(call)]
-        if not has_failed and (silence_s := measure_silence_s(call, recoveries)) > _MAX_OTHER_SILENCE_S:
+        silence_s = 0.0 if has_failed else measure_silence_s(call, recoveries)
+        if silence_s > _allow_silence_s(call, cdrs[call], len(recoveries)):
             call_faults.append(f"silent: for {silence_s:.1f} s that no failed relay explains")
         cdr_faults = [*_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))]
         faults = call_faults + cdr_faults
@@ -92,6 +96,32 @@ def audit_traffic(
     return AuditResult(violations, permitted_failures, len(all_cdrs) - len(merged))
 
 
+def _allow_silence_s(call: Call, cdrs: Sequence[Cdr], recovery_count: int) -> float:
+    if call.habit is Habit.NONE or not recovery_count:
+        return _MAX_OTHER_SILENCE_S
+    if call.habit.can_move:
+        return _MAX_REMEDY_S * recovery_count
+    silence_s = measure_silence_s(call)
+    return silence_s if any(explains_silence(cdr, silence_s) for cdr in cdrs) else _MAX_UNEXPLAINED_S * recovery_count
+
+
+def explains_silence(cdr: Cdr, silence_s: float) -> bool:
+    """Return True if a CDR names a party without audio, or states about that long a time without a relay."""
+    media = cdr.get("media") or {}
+    names_party = any("no_audio_from" in move or "no_audio_to" in move for move in media.get("moves", ()))
+    return names_party or media.get("seconds_without_relay", 0) >= max(silence_s - _MAX_REMEDY_S, 0.1)
+
+
+def list_receptions(legs: Sequence[Leg]) -> list[Reception]:
+    """Return what the two legs of a call have received, except from a muted one."""
+    streams = [leg.audio for leg in legs if leg.audio]
+    return [
+        stream.reception
+        for stream, peer in zip(streams, streams[::-1], strict=True)
+        if stream is peer or not peer.is_muted
+    ]
+
+
 def list_silences(call: Call, excused: Iterable[Period] = ()) -> list[Period]:
     """Return the periods without two-way audio from the ACK to the hang-up or transfer; none for a call without RTP."""
     original = call.call_before_transfer or call
@@ -99,7 +129,7 @@ def list_silences(call: Call, excused: Iterable[Period] = ()) -> list[Period]:
     if len(legs) < 2 or not all(leg.first_acked_at for leg in legs):
         return []
     period = max(leg.first_acked_at for leg in legs), call.transferred_at or original.hung_up_at
-    return find_silences([leg.audio.reception for leg in legs if leg.audio], period, excused)
+    return find_silences(list_receptions(legs), period, excused)
 
 
 def measure_silence_s(call: Call, excused: Iterable[Period] = ()) -> float:

@@ -8,7 +8,13 @@ from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
-from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, SUBSCRIBER_PREFIX, VIRTUAL_IP
+from loadtests.reliability.ledger.traffic import (
+    GATEWAY_IP_BY_ROLE,
+    HIDE_TOPOLOGY_HEADER,
+    PHONES_IP,
+    SUBSCRIBER_PREFIX,
+    VIRTUAL_IP,
+)
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import build_password_update, write_users
 
@@ -45,6 +51,16 @@ def build_policy() -> str:
 def add_anchoring(policy: str) -> str:
     """Return the tutorial's policy after its section on media anchoring."""
     return replace_patterns(policy, (r"( +)request.create_dialog.*\n", r"\g<0>\1request.anchor_media()\n"))
+
+
+def adapt_to_habits(config: str, policy: str) -> tuple[str, str]:
+    """Add credentials for callers that challenge, and let the relay decrypt the SRTP of callers."""
+    hosts = (PHONES_IP, *GATEWAY_IP_BY_ROLE.values())
+    logins = ", ".join(f'{{ party = "{host}", username = "provider", password = "{PASSWORD}" }}' for host in hosts)
+    return (
+        replace_patterns(config, (r"\[dialog\]\n", f"[dialog]\ncredentials = [{logins}]\n")),
+        replace_patterns(policy, (r"anchor_media\(\)", 'anchor_media(callee="rtp")')),
+    )
 
 
 def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: bool = False) -> str:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Address, Leg, UserAgent
+from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 VIRTUAL_IP: Final = "192.0.2.100"
@@ -24,6 +26,7 @@ SUBSCRIBER_PREFIX, LANDLINE_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+49
 _FIRST_PHONE_PORT: Final = 10_000
 _NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
 WAIT_TIMEOUT_S: Final = 70.0  # after this, a caller cancels a call that should have been answered
+_HABIT_TALK_S: Final = 20.0  # long enough for the server to find a silence and name its cause
 HIDE_TOPOLOGY_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
 _DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
 
@@ -69,12 +72,14 @@ class Call:
     talk_s: float
     began_at: float
     billed_user: str = ""  # the user to whom it must be billed; empty for a carrier's call
+    habit: Habit = Habit.NONE  # of the caller
     caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
     callees: list[Leg] = field(default_factory=list)
     transfer_target_call: Call | None = None  # the call to the transfer target
     call_before_transfer: Call | None = None  # the call that was transferred
     cancelled_at: float = 0.0
     transferred_at: float = 0.0  # when the REFER was sent
+    held_at: float = 0.0  # when a party sent a re-INVITE
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)
 
@@ -100,6 +105,7 @@ class SimulatedTraffic:
         self.scheduler, self._send = scheduler, send
         self._random = random.Random(seed)
         self.calls: dict[str, Call] = {}  # by dialled number
+        self.habits: Iterator[Habit] = repeat(Habit.NONE)  # of the callers that get an answer and stay with it
         self.agents: dict[Address, UserAgent] = {}
         self._call_by_phone: dict[UserAgent, Call] = {}
         self.on_new_agent: Callable[[UserAgent], object] = lambda _: None
@@ -135,6 +141,8 @@ class SimulatedTraffic:
         names = scenario_names or [*CALL_SCENARIOS]
         kind = self._random.choices(names, [CALL_SCENARIOS[item].weight for item in names])[0]
         call = self.plan_call(kind, self._random.random() < topology_hiding_fraction)
+        if CALL_SCENARIOS[kind].roles_allowed_to_answer and kind not in ("transferred", "dead"):
+            call.habit = next(self.habits)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
             call.transfer_target_call = self.plan_call(target, hides_topology=False)
@@ -193,7 +201,8 @@ class SimulatedTraffic:
 
     def _dial(self, call: Call, caller: UserAgent) -> None:
         host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
-        call.caller = caller.dial(call.dialled_number, host, f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology)
+        headers = f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology
+        call.caller = caller.dial(call.dialled_number, host, headers, call.habit)
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
         self.scheduler.call_later(WAIT_TIMEOUT_S, self._cancel_if_unanswered, call, call.caller)
 
@@ -230,6 +239,8 @@ class SimulatedTraffic:
             callee.end("power failure")
         elif call.transfer_target_call is not None:
             self._transfer(call, caller, callee)
+        elif call.habit is not Habit.NONE:
+            self.scheduler.call_later(_HABIT_TALK_S, self._hang_up, call, self._random.choice((caller, callee)))
         else:
             leg = self._random.choice((caller, callee))
             end = partial(self.scheduler.call_later, call.talk_s / 2, self._hang_up, call, leg)
@@ -244,6 +255,7 @@ class SimulatedTraffic:
                 call.problems.append(f"a re-INVITE got {status}")
             on_done()
 
+        call.held_at = self.scheduler.now
         leg.agent.reinvite(leg, on_final)
 
     def _transfer(self, call: Call, transferee: Leg, transferor: Leg) -> None:

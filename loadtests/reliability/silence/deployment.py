@@ -16,7 +16,7 @@ from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger.agent import Leg, UserAgent
 from loadtests.reliability.ledger.links import PORT_BY_TRANSPORT
 from loadtests.reliability.ledger.pair import ROUTER_IP, ActiveStandbyPair
-from loadtests.reliability.ledger.setup import replace_patterns
+from loadtests.reliability.ledger.setup import adapt_to_habits, replace_patterns
 from loadtests.reliability.ledger.traffic import PHONES_IP, VIRTUAL_IP, Call, SimulatedTraffic
 from workers.system.descriptors import raise_open_file_limit
 
@@ -56,9 +56,9 @@ class LongCalls(SimulatedTraffic):
 class AnchoringPair(ActiveStandbyPair):
     """Two nodes with keepalived and rtpengine. `reset` is the value of `[streams] takeover_reset`."""
 
-    def __init__(self, network: NamespaceNetwork, directory: Path, relays: str, reset: str) -> None:
+    def __init__(self, network: NamespaceNetwork, directory: Path, relays: str, reset: str, has_habits: bool) -> None:
         super().__init__(network, directory, True, relays)
-        self._reset, self._helpers = reset, ExitStack()
+        self._reset, self._has_habits, self._helpers = reset, has_habits, ExitStack()
 
     def configure(self) -> None:
         super().configure()
@@ -68,6 +68,9 @@ class AnchoringPair(ActiveStandbyPair):
             text = replace_patterns(node.config_path.read_text(), (r"udp = \[.*", listeners), ("options_ping_.*", ""))
             text += '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
             text += f'[streams]\ntakeover_reset = "{self._reset}"\ntrusted = ["{PHONES_IP}", "{_NAT_IP}"]\n'
+            if self._has_habits:
+                text, policy = adapt_to_habits(text, (node.directory / "routing.py").read_text())
+                (node.directory / "routing.py").write_text(policy)
             node.config_path.write_text(text)
             if self._reset == "ack":
                 command = [sys.executable, "-m", "workers", "reset-helper", "-c", str(node.config_path)]
@@ -100,13 +103,13 @@ def add_deployment_options(parser: argparse.ArgumentParser) -> None:
 
 
 @contextmanager
-def deploy(args: argparse.Namespace, directory: Path, relays: str) -> Iterator[AnchoringPair]:
+def deploy(args: argparse.Namespace, directory: Path, relays: str, has_habits: bool = False) -> Iterator[AnchoringPair]:
     """Enter the phones' network namespace, and yield a pair that has yet to be started."""
     directory.mkdir()
     raise_open_file_limit()
     with (
         NamespaceNetwork() as network,
-        closing(AnchoringPair(network, directory, relays, args.reset)) as pair,
+        closing(AnchoringPair(network, directory, relays, args.reset, has_habits)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
     ):
         if args.nat:

@@ -4,6 +4,7 @@ python -m tests.simulation.nodes 0-199
 python -m tests.simulation.nodes 17 --trace
 python -m tests.simulation.nodes 0-49 --faults kill,move --layout vip --kinds outgoing
 python -m tests.simulation.nodes 0-49 --faults links    # all faults of links and voters, with keepalived and RTP
+python -m tests.simulation.nodes 0-49 --faults relays --habits all    # callers that dislike a move
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from loadtests.reliability.ledger.audit import Violation
+from loadtests.reliability.ledger.habits import Habit, parse_habits
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.link_faults import LINK_FAULTS
+from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
 
@@ -30,7 +33,7 @@ TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk
 
 def parse_arguments() -> argparse.Namespace:
     def names(text: str) -> tuple[str, ...]:
-        return tuple(LINK_FAULTS) if text == "links" else tuple(filter(None, text.split(",")))
+        return tuple({"links": LINK_FAULTS, "relays": RELAY_FAULTS}.get(text) or filter(None, text.split(",")))
 
     def seeds(text: str) -> range:
         first, _, last = text.partition("-")
@@ -38,8 +41,11 @@ def parse_arguments() -> argparse.Namespace:
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
-    parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join([*FAULTS, *LINK_FAULTS]))
+    parser.add_argument(
+        "--faults", type=names, default=tuple(FAULTS), help=", ".join([*FAULTS, *LINK_FAULTS, *RELAY_FAULTS])
+    )
     parser.add_argument("--kinds", type=names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS))
+    parser.add_argument("--habits", type=parse_habits, default=(), help="with links or relays: " + ", ".join(Habit))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
     parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")
@@ -67,7 +73,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():
         for seed in (seed for seeds in options.seeds for seed in seeds):
             scenario = Scenario.from_seed(seed, options.faults)
-            scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden)
+            scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden, habits=options.habits)
             if options.layout:
                 scenario = replace(scenario, is_anycast=options.layout == "anycast")
             if options.short:

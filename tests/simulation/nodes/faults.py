@@ -28,6 +28,7 @@ class Faults:
         self.split_brains: list[tuple[float, float]] = []  # when both nodes served, unconnected
         self.outages: list[tuple[float, float]] = []  # when a single node could not have served either
         self.media_recoveries: list[tuple[float, float]] = []  # when calls may be silent
+        self.relay_stalls: list[tuple[float, float]] = []  # when new calls may fail, but no call may be moved
         self.problems: list[str] = []
         self._route_normally()
 

@@ -12,7 +12,7 @@ from typing import Final
 from loadtests.reliability.ledger.agent import Address, UserAgent, describe_message
 from loadtests.reliability.ledger.audio import AudioStreams
 from loadtests.reliability.ledger.setup import NODE_IPS
-from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
+from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP, Call, SimulatedTraffic
 from proxy.sip.message import parse
 from tests.simulation.nodes.relay import RtpSocket, SimulatedRelay
 from tests.support.b2bua.dialog_checker import DialogChecker
@@ -21,6 +21,7 @@ from tests.support.cluster.simulated_node import CLUSTER_LATENCY_S, SimulatedNod
 from tests.support.media.offer_answer import OfferAnswerChecker
 
 LATENCY_S: Final = 0.004
+_PARTY_HOSTS: Final = (PHONES_IP, *GATEWAY_IP_BY_ROLE.values())
 _PROBE_PORT: Final = 40_000
 _TCP_RETRANSMISSION_S: Final = 0.2
 
@@ -46,10 +47,11 @@ class Network:
         self.cluster_links = {number: Link() for number in NODE_IPS}
         self.is_link_up = self.is_vrrp_allowed = self.can_nodes_reach_each_other = self.is_witness_reachable = True
         self.router_probes: tuple[str, ...] = ()  # those to which the router responds
-        self.relays = {host: SimulatedRelay(host, self._send_rtp) for host in NODE_IPS.values()}
+        self.relays = {host: SimulatedRelay(host, self._send_rtp, machine.time) for host in NODE_IPS.values()}
         self.address_changes: list[float] = []
         self.overlaps: list[float] = []  # when a node sent a message while its peer was active
         self.checkers: dict[UserAgent, tuple[DialogChecker, OfferAnswerChecker]] = {}
+        self.unanchored: list[str] = []  # the messages that have shown one party the address of another
         self._ended_sessions: set[tuple[UserAgent, bytes]] = set()
         self.visits: dict[Call, list[tuple[float, int]]] = defaultdict(list)  # time and node, or 0 if it was lost
         self.lines: list[tuple[Call | None, str, bytes]] | None = [] if is_tracing else None
@@ -138,6 +140,8 @@ class Network:
             return
         (dialog_checker, sdp_checker), message = self.checkers[agent], parse(data)
         dialog_checker.observe(message, is_sent)
+        if not is_sent and any(b"c=IN IP4 %b\r" % host.encode() in data for host in _PARTY_HOSTS):
+            self.unanchored.append(f"at {self.scheduler.now:.3f} s, {describe_message(agent, 'gets', data)}")
         if message.method == "BYE":  # it ends the session (RFC 3261 §15), so a late retransmission's SDP means nothing
             self._ended_sessions.add((agent, message.call_id))
         if (agent, message.call_id) not in self._ended_sessions:
@@ -199,6 +203,6 @@ class Network:
             if host in (source[0], destination[0]) and not (node.is_relay_running and self._passes(share)):
                 return
         if relay := self.relays.get(destination[0]):
-            relay.receive_rtp(destination[1], packet)
+            relay.receive_rtp(destination[1], source, packet)
         elif rtp_socket := self._rtp_sockets.get(destination):
             rtp_socket.queue.append((packet, source))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,10 +11,12 @@ from itertools import count
 from typing import Any, Final
 
 from loadtests.reliability.ledger.agent import Address
+from loadtests.reliability.ledger.habits import SRTP_TAG_BYTES, sign_srtp
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
 _ADDRESS: Final = re.compile(rb"c=IN IP4 (\S+)")
 _PORT: Final = re.compile(rb"m=audio (\d+)")
+_KEY: Final = re.compile(rb"a=crypto:.* inline:(\S+)\r\n")
 _ORIGIN: Final = re.compile(rb"o=[^\r]*")
 _UNKNOWN_CALL: Final = {"result": "error", "error-reason": "Unknown call-id"}
 
@@ -22,20 +25,45 @@ SendRtp = Callable[[Address, Address, bytes], None]  # source, destination and p
 
 @dataclass(eq=False)
 class _Party:
-    """One tag of a session. Packets that arrive at `port` go to `address`, from the port of `peer`."""
+    """One tag of a session. Packets that arrive at `port` come from `peer`, and go to `address`."""
 
     port: int
-    address: Address | None = None
+    advertised: Address | None = None
+    address: Address | None = None  # learned from its packets
     peer: _Party | None = None
     last_sdp: bytes = b""
     version: int = 0
+    key: bytes = b""  # if it sends SRTP
+    index: int = 0  # of its last SRTP packet
+    packets: int = 0
+    errors: int = 0
+    last_packet_at: float = 0.0
+
+    def unprotect(self, packet: bytes) -> bytes:
+        """Return a packet without its tag; empty if neither the expected rollover counter nor the next one fits."""
+        sequence = int.from_bytes(packet[2:4])
+        expected = (self.index >> 16) + (sequence < (self.index & 0xFFFF) - 0x8000)
+        for rollovers in (expected, expected + 1):
+            if sign_srtp(self.key, packet[:-SRTP_TAG_BYTES], rollovers) == packet[-SRTP_TAG_BYTES:]:
+                self.index = rollovers << 16 | sequence
+                return packet[:-SRTP_TAG_BYTES]
+        return b""
+
+    def describe(self) -> dict[str, Any]:
+        """Return this party's entry in the response to `query`."""
+        stream: dict[str, Any] = {"stats": {"packets": self.packets, "errors": self.errors}}
+        stream |= {"last packet": int(self.last_packet_at), "SSRC": int(self.packets + self.errors > 0)}
+        for name, endpoint in (("advertised endpoint", self.advertised), ("endpoint", self.address)):
+            stream[name] = {"address": endpoint[0], "port": endpoint[1]} if endpoint else {}
+        return {"medias": [{"type": "audio", "flags": ["SDES"] * bool(self.key), "streams": [stream]}]}
 
 
 class SimulatedRelay:
     """The relay on one node. It rewrites SDPs, and forwards RTP between the two tags of each offer and answer."""
 
-    def __init__(self, host: str, send: SendRtp) -> None:
-        self.host, self._send = host, send
+    def __init__(self, host: str, send: SendRtp, clock: Callable[[], float]) -> None:
+        self.host, self._send, self._clock = host, send, clock
+        self.is_stalled = False  # it misses all commands
         self._sessions: dict[bytes, dict[bytes, _Party]] = {}
         self._party_by_port: dict[int, _Party] = {}
         self._ports = count(30_000, 2)
@@ -46,14 +74,20 @@ class SimulatedRelay:
         self._party_by_port.clear()
 
     def execute(self, datagram: bytes) -> bytes:
-        """Return the response to a command."""
+        """Return the response to a command; empty if there is none."""
         cookie, _, body = datagram.partition(b" ")
-        return cookie + b" " + bencode_dumps(self._execute(bencode_loads(body)))
+        return b"" if self.is_stalled else cookie + b" " + bencode_dumps(self._execute(bencode_loads(body)))
 
-    def receive_rtp(self, port: int, packet: bytes) -> None:
-        party = self._party_by_port.get(port)
-        if party is not None and party.address is not None and party.peer is not None:
-            self._send((self.host, party.peer.port), party.address, packet)
+    def receive_rtp(self, port: int, source: Address, packet: bytes) -> None:
+        receiver = self._party_by_port.get(port)
+        if receiver is None or (sender := receiver.peer) is None:
+            return
+        if sender.key and not (packet := sender.unprotect(packet)):
+            sender.errors += 1
+            return
+        sender.address, sender.packets, sender.last_packet_at = source, sender.packets + 1, self._clock()
+        if receiver.address is not None:
+            self._send((self.host, sender.port), receiver.address, packet)
 
     def _execute(self, command: Any) -> dict[str, Any]:
         kind, call_id = command[b"command"], command.get(b"call-id", b"")
@@ -64,7 +98,8 @@ class SimulatedRelay:
         if kind in (b"offer", b"answer"):
             return {"result": "ok", "sdp": self._rewrite(self._sessions.setdefault(call_id, {}), command)}
         if kind == b"query":
-            return {"result": "ok", "tags": {tag: {} for tag in self._sessions[call_id]}}
+            tags = {tag: party.describe() for tag, party in self._sessions[call_id].items()}
+            return {"result": "ok", "last signal": 0, "tags": tags}
         if kind == b"delete" and b"to-tag" not in command:
             for party in self._sessions.pop(call_id).values():
                 del self._party_by_port[party.port]
@@ -75,14 +110,19 @@ class SimulatedRelay:
         tags = [command[b"from-tag"], command.get(b"to-tag", b"")]
         sender_tag, receiver_tag = tags if command[b"command"] == b"offer" else tags[::-1]
         sender = self._get_party(session, sender_tag)
-        address, port = _ADDRESS.search(sdp), _PORT.search(sdp)
-        assert address is not None
-        assert port is not None
-        sender.address = address[1].decode(), int(port[1])
+        advertised = _ADDRESS.findall(sdp)[-1].decode(), int(_PORT.findall(sdp)[0])
+        if advertised != sender.advertised:
+            sender.advertised = sender.address = advertised
+        if (key := b"".join(map(b64decode, _KEY.findall(sdp)))) != sender.key:
+            sender.key, sender.index = key, 0
         if receiver_tag:
             sender.peer = self._get_party(session, receiver_tag)
             sender.peer.peer = sender
-        sdp = sdp.replace(address[0], b"c=IN IP4 " + self.host.encode()).replace(port[0], b"m=audio %d" % sender.port)
+        sdp = _PORT.sub(b"m=audio %d" % sender.port, _ADDRESS.sub(b"c=IN IP4 " + self.host.encode(), sdp), 1)
+        sdp = _KEY.sub(b"", sdp).replace(b"RTP/SAVP", b"RTP/AVP")
+        if command.get(b"transport-protocol") == b"RTP/SAVP":
+            crypto = b"a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:%b\r\n" % b64encode(b"%030d" % sender.port)
+            sdp = sdp.replace(b"RTP/AVP", b"RTP/SAVP").replace(b"a=rtpmap:", crypto + b"a=rtpmap:", 1)
         content = _ORIGIN.sub(b"", sdp)
         sender.version, sender.last_sdp = sender.version + (content != sender.last_sdp), content
         return _ORIGIN.sub(b"o=- %d %d IN IP4 %b" % (sender.port, sender.version, self.host.encode()), sdp)

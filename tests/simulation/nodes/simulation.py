@@ -6,16 +6,19 @@ import random
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Final
 
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
+from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, GATEWAY_IP_BY_ROLE, Call
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults, Steps
 from tests.simulation.nodes.link_faults import LINK_FAULTS, run_link_fault
 from tests.simulation.nodes.network import Network
+from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.support.cluster.simulated_machine import Machine
 from tests.support.cluster.simulated_node import MAX_REPLICATION_DELAY_S, SimulatedNode
 
@@ -43,6 +46,7 @@ class Scenario:
     has_witness: bool = False
     router_probes: tuple[str, ...] = ()  # those to which the router responds
     has_audio: bool = False
+    habits: tuple[Habit, ...] = ()  # of the callers, in turn
 
     @classmethod
     def from_seed(cls, seed: int, faults: tuple[str, ...] = tuple(FAULTS)) -> Scenario:
@@ -53,12 +57,13 @@ class Scenario:
         scenario = cls(seed, tuple(chosen), is_anycast, workers, has_witness=rng.random() < 0.3)
         link_faults = [LINK_FAULTS[name] for name in chosen if name in LINK_FAULTS]
         routers = [("TCP", "ARP"), ("ARP",)] + [()] * (not link_faults)
+        has_audio = any(name in LINK_FAULTS or name in RELAY_FAULTS for name in chosen)
         return replace(
             scenario,
-            is_anycast=is_anycast and not link_faults,
+            is_anycast=is_anycast and not has_audio,
             has_witness=scenario.has_witness or any(fault.needs_witness for fault in link_faults),
             router_probes=rng.choice(routers),
-            has_audio=bool(link_faults),
+            has_audio=has_audio,
         )
 
     def shortened(self) -> Scenario:
@@ -80,15 +85,19 @@ class Simulation:
         self.scenario, self._machine = scenario, machine
         self.network = network = Network(machine, scenario.seed, is_tracing, scenario.has_audio)
         network.router_probes, policy = scenario.router_probes, setup.build_policy()
+        policy = setup.add_anchoring(policy) if scenario.has_audio else policy
+        if scenario.habits:
+            network.traffic.habits = islice(cycle(scenario.habits), scenario.seed % len(scenario.habits), None)
         for number in setup.NODE_IPS:
             home = directory / str(number)
-            settings = tomllib.loads(setup.build_config(number, home, is_anycast=scenario.is_anycast))
+            config = setup.build_config(number, home, is_anycast=scenario.is_anycast)
+            config, node_policy = setup.adapt_to_habits(config, policy) if scenario.habits else (config, policy)
+            settings = tomllib.loads(config)
             settings["workers"] = {"udp": scenario.workers}
             if scenario.has_witness and not scenario.is_anycast:
                 settings["cluster"]["witness"] = "redis://192.0.2.3"
             if scenario.has_audio:
                 settings["media"] = {"rtpengine": ["127.0.0.1:2223"]}
-            node_policy = setup.add_anchoring(policy) if scenario.has_audio else policy
             network.add_node(SimulatedNode(number, home, network, settings, node_policy))
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
@@ -139,7 +148,7 @@ class Simulation:
     def _start_fault(self, name: str) -> Steps:
         if name in LINK_FAULTS:
             return run_link_fault(LINK_FAULTS[name], self.faults)
-        return FAULTS[name](self.faults) if name else iter(())
+        return (FAULTS | RELAY_FAULTS)[name](self.faults) if name else iter(())
 
     def _wait_until_idle(self) -> None:
         scheduler = self.network.scheduler
@@ -168,11 +177,21 @@ class Simulation:
         """Return True if a node handled the call just before it lost its peer, or if the call met an outage."""
         if any(start <= time <= end for start, end in self.faults.outages for time, _ in self.network.visits[call]):
             return True
+        if self._has_sent_sdp_during_stall(call):
+            return True
         return any(
             node == cut_node and cut_at - UNREPLICATED_S <= time <= cut_at
             for cut_at, cut_node in self.faults.replication_cuts
             for time, node in self.network.visits[call]
         )
+
+    def _has_sent_sdp_during_stall(self, call: Call) -> bool:
+        """Return True if a call was being set up or transferred while the only relay missed commands."""
+        caller, target = call.caller, call.transfer_target_call
+        periods = [(call.began_at, caller.final_response_at if caller else call.began_at)]
+        periods += [(call.transferred_at, leg.ended_at) for leg in (target.callees if target else ())]
+        periods += [(call.transferred_at, call.transferred_at), (call.held_at, call.held_at)]
+        return any(first <= end and start <= last for start, end in self.faults.relay_stalls for first, last in periods)
 
     def _alternated_in_split_brain(self, call: Call) -> bool:
         """Return True if both nodes handled the call while they could not reach each other."""
@@ -183,6 +202,13 @@ class Simulation:
 
     def _audit_pair(self) -> Iterator[Violation]:
         yield from map(Violation, self.faults.problems)
+        yield from (
+            Violation(f"not anchored: {text}") for text in self.network.unanchored if not self.faults.relay_stalls
+        )
+        if {*self.scenario.faults} == {"relay-stall"}:
+            calls = [call for call in self.calls.values() if not self._has_sent_sdp_during_stall(call)]
+            plain = [call for call in calls if call.caller and not (call.held_at or call.transferred_at)]
+            yield from (Violation("moved in vain", call) for call in plain if call.caller.received_offer_count)
         splits = [] if self.scenario.has_witness else self.faults.split_brains
         overlaps = [time for time in self.network.overlaps if not any(start <= time <= end for start, end in splits)]
         # Without a router, a node cannot tell that it is cut off (the guarantee "peer" in docs/ha-failover.md).
