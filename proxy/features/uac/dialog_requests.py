@@ -87,7 +87,11 @@ class InDialogSender(ByeSender):
         continues on this node even if a cluster peer still seems to be handling it.
         """
         dialog = self.load_owned_dialog(dialog_key)
-        if dialog is None or self._repeater.repeat_round(dialog):
+        if dialog is None:
+            return
+        # The record lacks the CSeq of a BYE that awaits its response, so a ping would use the same one.
+        is_hanging_up = self.worker.features[CallTracker].byes.has_pending_bye(dialog)
+        if not is_hanging_up and self._repeater.repeat_round(dialog):
             return
         if not dialog.is_live:
             self._clean_up_ended_call(dialog)
@@ -104,7 +108,7 @@ class InDialogSender(ByeSender):
         is_unresponsive = reason in TIMEOUT_END_REASONS and not dialog.has_flag(FLAG_END_REQUESTED)
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
-        if is_unresponsive and self.worker.features[CallTracker].byes.has_pending_bye(dialog):
+        if is_unresponsive and is_hanging_up:
             return
         if reason or (dialog.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
@@ -113,7 +117,8 @@ class InDialogSender(ByeSender):
             for observer in self.observers:
                 observer.on_step_due(dialog)
         elif dialog.next_check_at <= self.worker.wall:
-            self._send_due_pings(dialog)
+            if not is_hanging_up:
+                self._send_due_pings(dialog)
         elif not dialog.bridge_state and self.tracker.store.is_split_brain():
             self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`
 

@@ -173,14 +173,22 @@ def test_call_end_time_is_that_of_bye_not_its_response(flow: Flow) -> None:
 
 
 @pytest.mark.parametrize("ping_failure", ["reply alice 481 OPTIONS", "reply bob 408 OPTIONS"])
-@pytest.mark.parametrize("steps", [["sweep", "bye alice"], ["bye alice", "sweep"]])
-def test_bye_that_crosses_a_ping_determines_the_end(flow: Flow, steps, ping_failure) -> None:
-    flow.run(["wait 30", *steps, ping_failure, "wait 2", "reply bob 200 BYE"])
+def test_bye_that_crosses_a_ping_determines_the_end(flow: Flow, ping_failure) -> None:
+    flow.run(["wait 30", "sweep", "bye alice", ping_failure, "wait 2", "reply bob 200 BYE"])
     (record,) = records(flow.world.dialog_table)
     assert record.end_reason == EndReason.DOWNSTREAM_BYE
     assert record.ended_ms - record.answered_ms == 30_000
     received = [(message.method, message.status) for message in flow.phones["alice"].received]
     assert [status for method, status in received if method == "BYE"] == [200]
+
+
+@pytest.mark.parametrize("earlier_rounds", [0, 2])
+def test_no_ping_takes_the_cseq_of_a_bye_that_awaits_its_response(flow: Flow, earlier_rounds) -> None:
+    flow.run(["wait 30", "sweep", "reply alice 200 OPTIONS", "reply bob 200 OPTIONS"] * earlier_rounds)
+    assert sent_by(flow, "wait 30", "bye alice") == []
+    assert sent_by(flow, "reply bob 500 BYE") == ["alice <- OPTIONS", "bob <- OPTIONS"]
+    cseqs = [message.cseq for message in flow.phones["bob"].received if message.method in ("BYE", "OPTIONS")]
+    assert cseqs == sorted(set(cseqs))
 
 
 def test_bye_that_arrives_just_after_the_481_to_a_ping_determines_the_end(flow: Flow) -> None:
