@@ -102,7 +102,11 @@ class SharingTagManager:
     def list_address_obstacles(self) -> dict[str, str]:
         """Return, for each tag with a virtual IP, why this node must not have the address; "" if it may."""
         leases = {} if self.lease_keeper is None else self.lease_keeper.leases
-        obstacles = dict.fromkeys(self._virtual_ip_by_tag, "" if self._has_waited_for_node_list else Obstacle.STARTING)
+        is_active = self._cluster_state.is_sharing_tag_active_here  # if only the clusterer has restarted
+        obstacles = {
+            name: "" if self._has_waited_for_node_list or is_active(name.encode()) else str(Obstacle.STARTING)
+            for name in self._virtual_ip_by_tag
+        }
         return obstacles | {
             name: "" if x.lease.may_have_address else str(x.lease.obstacle) for name, x in leases.items()
         }

@@ -234,6 +234,19 @@ def test_restarted_clusterer_keeps_tag_epoch(trio, log, address_watcher):
     assert node.page.lease_deadline_ms() > trio.now
 
 
+@pytest.mark.parametrize("knows_nodes", [True, False])
+def test_restarted_clusterer_of_the_holder_never_denies_it_the_address(trio, log, address_watcher, knows_nodes):
+    """keepalived would remove the address after a single such report."""
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
+    address_watcher.local_addresses.add(VIP)
+    node.run(1_000)
+    trio.boot(LOCAL_NODE)
+    node.start(None if knows_nodes else {})
+    for _ in range(80):
+        assert node.watch.list_address_obstacles() == {"vip": ""}
+        node.run(50)
+
+
 def test_tag_follows_its_address_while_node_list_is_unknown(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     address_watcher.local_addresses.add(VIP)
