@@ -408,7 +408,8 @@ class MoveRun:
             else:
                 on_returned(index, state_before, offer, result)
 
-        self._send_offer(1 - failed_index, on_first_returned, _restore_session_with_latest_sdps)
+        nearest_call, _, tag = self.conversation.find_nearest_session(party)
+        self._send_offer(1 - failed_index, on_first_returned, partial(_restore_session_with_sdp, nearest_call.key, tag))
 
     def _may_old_session_work(self) -> bool:
         is_on_failed_node = self._media.relay_client.liveness.is_on_failed_node
@@ -490,14 +491,12 @@ def _retry_delay_ms(failures: int) -> int:
     return _RETRY_DELAYS_MS[min(failures, len(_RETRY_DELAYS_MS) - 1)]
 
 
-def _restore_session_with_latest_sdps(call: Dialog) -> None:
-    """Return to the old session. The parties may have changed their ports, keys and m= lines since they left it."""
-    latest = load_media_session(call)
+def _restore_session_with_sdp(key: bytes, tag: bytes, call: Dialog) -> None:
+    """Return to the old session. The party with `tag` in call `key` keeps the SDP that a remedy may have changed."""
+    latest = load_media_session(call).sdp_from(tag)
     _restore_session(call)
-    session = load_media_session(call)
-    for tag, party_sdp in session.sdp_by_tag.items():
-        party_sdp.received_sdp = latest.sdp_from(tag) or party_sdp.received_sdp
-    if session.relay_name:
+    if call.key == key and latest and tag in (session := load_media_session(call)).sdp_by_tag:
+        session.sdp_by_tag[tag].received_sdp = latest
         call.media_relay_state = session.encode()
 
 
