@@ -168,8 +168,9 @@ class CallTracker(DialogObserver):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
-            # A transfer's NOTIFY may follow, and must not reuse this CSeq. CSeq 0 may need a number of its own.
-            if dialog.has_bridge_state() or forwarding_state.message.cseq == 0:
+            # A request of this server may follow. It must not reuse this CSeq, nor change the shift that a
+            # retransmission gets after a crash. CSeq 0 may need a number of its own.
+            if dialog.has_bridge_state() or forwarding_state.message.cseq == 0 or _has_own_requests(dialog):
                 dialog.on_in_dialog_request(forwarding_state.message)
             if dialog.has_flag(KEEPALIVE_FLAGS):
                 self.byes.remember_pending_bye(dialog)
@@ -302,6 +303,11 @@ class CallTracker(DialogObserver):
             return False
         forwarding_state.replace_route(target, routes)
         return True
+
+
+def _has_own_requests(dialog: Dialog) -> bool:
+    """Return True if this server has sent a request to either party of the message's leg."""
+    return dialog.recipient().own_cseq > 0 or dialog.sender().own_cseq > 0
 
 
 def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> None:

@@ -40,7 +40,7 @@ SEEDS = [165, 107, 182, 264, 13, 232, 58, 61, 96, 163, 155, 218, 259, 196, 184, 
 # chosen from 300 seeds for full coverage
 SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]
 # These have found faults.
-UNRECORDED_SEEDS = [576, 988, 1192, 1255, 2136, 2160, 2827, 3362, 3798, 3854, 4148, 4876]
+UNRECORDED_SEEDS = [576, 988, 1192, 1255, 2136, 2160, 2247, 2827, 3362, 3798, 3854, 4148, 4876]
 
 
 def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
