@@ -161,6 +161,8 @@ FLAG_TIMED_OUT_WHILE_NODE_ISOLATED: Final = 1 << 25
 FLAG_INVITE_REROUTED: Final = 1 << 26
 # the record is not a call but a message of an unknown call (deferred_messages.py)
 FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL: Final = 1 << 27
+FLAG_RECORDED: Final = 1 << 28  # the record has the state of a SIPREC recording
+FLAG_RECORDER_LEG: Final = 1 << 29  # the record is not a call but this server's dialog with a recorder, and has no CDR
 FLAG_ACK_MISSING: Final = 1 << 30  # the call ended while its ACK was overdue
 ENDED_ONLY_BY_TIMEOUT_FLAGS: Final = FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
 # earlier versions clear only the first of these, so both must be set

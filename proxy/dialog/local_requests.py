@@ -39,6 +39,7 @@ class HeadersAndBody:
     headers: bytes = b""
     body: bytes = b""
     content_type: bytes = b"application/sdp"
+    contact_parameters: bytes = b""
 
 
 NO_CONTENT = HeadersAndBody()
@@ -80,6 +81,8 @@ def build_in_dialog_request(
     call_id = call.call_id if recipient.is_caller else call.callee_call_id or call.call_id
     route = b"Route: " + b", ".join(destination.routes) + b"\r\n" if destination.routes else b""
     contact = _contact_line(recipient.other, method, contact_host)
+    if content is not NO_CONTENT and content.contact_parameters and contact:
+        contact = contact[:-2] + content.contact_parameters + b"\r\n"
     content_type = b"Content-Type: " + content.content_type + b"\r\n" if content.body else b""
     _builder.reset()
     for part in (

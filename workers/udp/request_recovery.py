@@ -9,12 +9,15 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import SIP_PORT
+from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAG_RECORDED
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
+from proxy.features.recording.recordings import RecordingHooks
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
+from proxy.features.uac.resumption import resume_calls_soon
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
@@ -110,6 +113,8 @@ class RequestRecoveryAfterCrash:
         has_all_peers = self.cluster_state is None or self.cluster_state.peer_sync_state() == PEERS_IN_SYNC
         if not (is_planned and has_all_peers and self._is_synced()):
             self._take_over_requests()
+        elif RecordingHooks in self.proxy_core.worker.features:
+            self._resume_answered_calls(FLAG_RECORDED)  # their timers have ended with the previous worker
 
     def _has_busy_predecessor_exited(self) -> bool:
         """Return True if a replaced worker has crashed or been stopped with unfinished requests since the last call."""
@@ -132,6 +137,9 @@ class RequestRecoveryAfterCrash:
             self.orphaned_call_takeover.resend_final_responses()
         self._resume_all()
 
+    def _resume_answered_calls(self, flags: int) -> None:
+        resume_calls_soon(self.proxy_core.worker, flags, self._is_call_owned_by_this_worker)
+
     def _resume_all(self) -> None:
         """Take over a failed node's pending calls and stored requests.
 
@@ -144,6 +152,7 @@ class RequestRecoveryAfterCrash:
             return
         if self.orphaned_call_takeover is not None:
             self.orphaned_call_takeover.resume_orphaned_calls()
+            self._resume_answered_calls(FLAG_HAS_BRIDGE_STATE | FLAG_RECORDED)
         for row in self.request_store.list_stored_requests() if self.request_store.shared_request_table.count else ():
             if self._is_orphaned(row) and self._is_call_owned_by_this_worker(datagram_call_id_hash(row.raw_message)):
                 try:

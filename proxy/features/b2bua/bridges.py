@@ -29,6 +29,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.cseq_shift import cseq_before_forwarding
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import FLAG_RECORDER_LEG
 from proxy.dialog.local_requests import build_from_and_to_headers
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
@@ -251,7 +252,7 @@ class BridgeManager(BridgedCalls, CallObserver):
         local_dialog = self.find_locally_answered_dialog(dialog)
         if local_dialog is not None and forwarding_state.message.method == "ACK":
             self.uas_for_call_parking.on_ack(forwarding_state.message, local_dialog)
-        return local_dialog is not None
+        return local_dialog is not None or dialog.has_flag(FLAG_RECORDER_LEG)
 
     def rewrite_ack_or_cancel_for_other_leg(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
         """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
@@ -339,6 +340,11 @@ class BridgeManager(BridgedCalls, CallObserver):
     def on_local_request(self, callee: Party, method: str, cseq: int, sdp: bytes) -> Message | None:
         """Pass a request of this server to the built-in UAS."""
         return self.uas_for_call_parking.on_server_generated_request(callee, method, cseq, sdp)
+
+    def on_call_taken_over(self, call: Dialog) -> None:
+        """Resume a transfer at once, because a move of the call's media has to wait for it."""
+        if call.transfer_state and call.key not in self.transfers:
+            self.in_dialog_sender.send_due_requests_for_dialog(call.key)
 
     def on_media_moved(self, call: Dialog) -> None:
         """Restart the music of a parked call."""
@@ -434,6 +440,8 @@ class BridgeManager(BridgedCalls, CallObserver):
         If the other leg's worker sent the request, the response is passed to that worker. An
         unwanted 2xx, which a crashed worker should have handled, gets ACK and BYE.
         """
+        if response.via_count > 1:
+            return self.legs.on_stray_initial_2xx(response)
         internal = unmask_tags_in_response(self.worker.branch_and_route_signer, response)
         call_id = internal_call_id(self.worker.branch_and_route_signer, internal.call_id)
         if call_id != internal.call_id:

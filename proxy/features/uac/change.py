@@ -101,6 +101,8 @@ class Change:
     path: SdpPath = DIRECT_PATH
     step: StoredStep = UNSTORED_STEP
     headers: bytes = b""  # further header lines
+    contact_parameters: bytes = b""  # such as a feature tag, each after its semicolon
+    attachment: bytes = b""  # a further part of the body, with its headers
     urgency: Urgency = Urgency.NORMAL
     prefers_update: bool = False  # the party is known to support UPDATE; otherwise it is the second choice
     waits_out_glare: bool = True  # False: the result is `Outcome.BUSY`, and the feature stores when to try again

@@ -15,11 +15,12 @@ from proxy.dialog.timer_negotiation import build_session_timer_headers
 from proxy.dialog.view import Party
 from proxy.features.uac.change import Change, LegState, Outcome, Result, Urgency
 from proxy.features.uac.dialog_client import DialogRequest, via_branch_hash_input
-from proxy.features.uac.glare import MAX_GLARE_RETRIES, MAX_GLARE_WAIT_S, glare_delay_s
+from proxy.features.uac.glare import MAX_GLARE_RETRIES, MAX_GLARE_WAIT_S, URGENT_RETRY_DELAY_S, glare_delay_s
 from proxy.features.uac.sdp_path import SdpPath
 from proxy.sip.header_ids import ALLOW, MIN_SE
 from proxy.sip.headers import parse_expires
 from proxy.sip.message import Message
+from proxy.sip.multipart import attach_to_sdp
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
@@ -48,6 +49,7 @@ class Exchange(TimerOwner):
         self._response: Message | None = None
         self._retries = self._timer_id = self._delay_ms = 0
         self._waited_s = 0.0
+        self._party_cseq = party.cseq  # of the party's last request before this one
 
     def _enter(self, state: LegState) -> None:
         """Change the state, and start a watchdog, because an abandoned transaction reports nothing."""
@@ -106,7 +108,7 @@ class Exchange(TimerOwner):
         needs_cseq = not is_repeated and not 0 < self.cseq == last_sent_cseq(self._party)
         if needs_cseq and not self._reserve_cseq():
             return
-        self._sent_sdp = self._leg.continue_session(self._method, sdp)
+        self._sent_sdp, self._party_cseq = self._leg.continue_session(self._method, sdp), self._party.cseq
         if not self._leg.client.send(self._build_request()):
             self.abandon()  # the same request is in flight, and reports its result
 
@@ -114,7 +116,8 @@ class Exchange(TimerOwner):
         party = self._party
         headers = B2BUA_ALLOW_LINE if party.dialog.has_bridge_state() else b""
         headers += build_session_timer_headers(party, self._min_interval_s)
-        content = HeadersAndBody(headers + self.change.headers, self._sent_sdp)
+        body, content_type = attach_to_sdp(self._sent_sdp, self.change.attachment)
+        content = HeadersAndBody(headers + self.change.headers, body, content_type, self.change.contact_parameters)
         request = DialogRequest(party, self._method, self.cseq, self._on_status, content, self._on_response)
         request.on_undeliverable = partial(self._report, Result(Outcome.UNDELIVERABLE))
         request.on_no_response, request.next_cseq = self._on_no_response, self._reserve_cseq
@@ -183,6 +186,8 @@ class Exchange(TimerOwner):
         delay_s = glare_delay_s(self._worker.branch_and_route_signer, self._party, response, self._retries)
         self._retries, self._waited_s = self._retries + 1, self._waited_s + delay_s
         may_wait = change.waits_out_glare and self._retries <= MAX_GLARE_RETRIES and self._waited_s <= MAX_GLARE_WAIT_S
+        if self._may_retry_at_once(response):
+            delay_s, may_wait = URGENT_RETRY_DELAY_S, True
         if delay_s and may_wait:
             self._enter(LegState.BACKING_OFF)
             self._delay_ms = round(delay_s * 100) * 10
@@ -195,6 +200,15 @@ class Exchange(TimerOwner):
         response = response if delay_s or response.status == 481 else self._first_rejection or response
         outcome = Outcome.BUSY if delay_s else Outcome.REJECTED
         self._report(Result(outcome, response.status, response.reason, retry_after_s=delay_s))
+
+    def _may_retry_at_once(self, rejection: Message) -> bool:
+        """Return True if a call without audio need not wait out glare.
+
+        The party's own request has got 491 meanwhile, so the party is the one that waits (RFC 3261 §14.1).
+        """
+        is_first_glare = rejection.status == 491 and self._retries == 1
+        is_urgent = self.change.urgency is Urgency.RESTORES_AUDIO
+        return is_first_glare and is_urgent and self._reload_party() and self._party.cseq > self._party_cseq
 
     def _retry_differently(self, rejection: Message) -> bool:
         """Send the same offer with a longer session interval or the other method, if that may help."""
@@ -243,6 +257,9 @@ class Exchange(TimerOwner):
         if self.state is not LegState.PENDING:
             return
         self.result, on_result = result, self.change.on_result
+        if self._sent_sdp or result.sdp:
+            for observer in self._leg.client.observers:
+                observer.on_media_changing(self._party.dialog)
         if result.sdp and self.change.sdp == b"":
             self._enter(LegState.AWAITING_ANSWER)
             on_result(result)

@@ -11,6 +11,7 @@ from proxy.sip.message import Message
 
 MAX_GLARE_RETRIES: Final = 5
 MAX_GLARE_WAIT_S: Final = 20  # in total; another party's 2xx may be waiting for its ACK, which is due within 32 s
+URGENT_RETRY_DELAY_S: Final = 0.02  # for `Urgency.RESTORES_AUDIO`, after this server has rejected the party's request
 
 
 def glare_delay_s(signer: BranchAndRouteSigner, party: Party, response: Message, retries: int) -> float:

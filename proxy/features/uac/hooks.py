@@ -14,6 +14,12 @@ class CallObserver:
     def on_step_due(self, call: Dialog) -> None:
         """Take the next step that is stored in a call's transfer or parking state."""
 
+    def on_call_taken_over(self, call: Dialog) -> None:
+        """Continue what a crashed worker or another node was doing in a call. This may be called more than once."""
+
+    def on_media_changing(self, call: Dialog) -> None:
+        """Note that an offer of this server has its result. The exchange is not over yet, so act only by a timer."""
+
     def on_media_moved(self, call: Dialog) -> None:
         """Restore what the feature had set up at the media relay, because the call has a new session."""
 

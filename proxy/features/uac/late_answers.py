@@ -270,6 +270,7 @@ class LateAnswers:
             callees=[leg],
             **{name: getattr(call, name) for name in _INHERITED_FIELDS},
         )
+        record.flags |= call.flags & layout.FLAG_RECORDER_LEG
         record.key = dialog_key(call.call_id, response.from_tag) + b"\0" + record.did.encode()
         return record
 

@@ -36,6 +36,7 @@ from proxy.features.uac.invitation import Invitation
 from proxy.features.uac.loopback import InternalRequestInjector
 from proxy.features.uac.remote_target import update_remote_target
 from proxy.features.uac.sdp_path import SdpPath, wrap_sdp_in_synthetic_request
+from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -48,6 +49,9 @@ if TYPE_CHECKING:
 # For each party, the CSeq of this server's last re-INVITE without SDP, whose 2xx needs an answer in the ACK.
 _SOLICITED_FIELD: Final = b"solicited"
 _INITIAL_INVITE_ENTRY: Final = b"initial"  # in that field, if the initial INVITE had no SDP
+_OWN_CALL_ENTRY: Final = b"own"  # in that field, if `Leg.invite` has opened the call
+# The ACKs that another worker or node could not derive from a retransmitted 2xx: their CSeq and SDP.
+_ACKS_FIELD: Final = b"acks"
 DEPENDENT_LEGS_FIELD: Final = b"legs"  # the keys of the calls that end with this one
 _LegKey = tuple[bytes, bytes, bool]
 
@@ -86,6 +90,16 @@ class Legs(CallObserver):
         if (call := self.tracker.get_dialog(key)) is not None and call.is_live:
             self.client.end_call(call, EndReason.DOWNSTREAM_BYE)
 
+    def on_stray_initial_2xx(self, response: Message) -> bool:
+        """Repeat the ACK that another worker or node has sent after `Leg.invite`. Return False if there was none."""
+        if response.cseq_method != "INVITE" or response.status < 200:
+            return False
+        call = self.tracker.match_dialog(response)
+        cseq = _read_stored_ack(call.recipient(), True)[0] if call is not None and call.has_bridge_state() else 0
+        if call is None or not 0 < response.cseq <= cseq:
+            return False
+        return self.leg(call.recipient().reference).repeat_stored_ack(cseq)
+
     def on_stray_response(self, response: Message, dialog: Dialog) -> bool:
         """Handle the 2xx to a re-INVITE or UPDATE whose worker has crashed. Return False for any other response."""
         hiding_state, party, method = read_hiding_state(dialog.sender()), dialog.recipient(), response.cseq_method
@@ -94,7 +108,7 @@ class Legs(CallObserver):
         if method not in ("INVITE", "UPDATE") or not 200 <= response.status < 300:
             return False
         leg = self.leg(party.reference)
-        if method == "INVITE" and leg.repeat_ack(cseq):
+        if method == "INVITE" and leg.repeat_stored_ack(cseq):
             return True
         if is_first or (method == "INVITE" and self._will_be_repeated(dialog, cseq)):
             return False
@@ -259,6 +273,12 @@ class Leg:
         else:
             on_done()
 
+    def ping(self, on_status: Callable[[int], None]) -> None:
+        """Send an OPTIONS, and pass its final status to `on_status`. That is 408 after a timeout."""
+        party = self.party
+        if party is not None and party.dialog.is_live and (cseq := party.update(allocate_cseq)):
+            self.client.send(DialogRequest(party, "OPTIONS", cseq, on_status))
+
     def suspend(self) -> None:
         """Drop the leg's requests without sending anything, because another node continues them (rule R23)."""
         for exchange in self.legs.exchanges.pop(self._key, ()):
@@ -310,12 +330,15 @@ class Leg:
         """Send the ACK for a 2xx, with the answer to its offer if any. Return False if the party has no Contact."""
         if party.is_local:
             return self.client.send(DialogRequest(party, "ACK", cseq, ignore_result))
-        if self.repeat_ack(cseq):
+        if self.repeat_stored_ack(cseq):
             return True
         if sdp:
             keep_rewriting_sdp_origin(party.dialog, self.reference)  # the transfer may already be over
             sdp = self.continue_session("ACK", sdp)
             store_sent_sdp(party, sdp)
+        is_initial = _is_callee_of_own_call(party) and not _read_stored_ack(party, True)[0]
+        if (sdp or is_initial) and len(sdp) <= MAX_DIALOG_SDP_BYTES:
+            party.dialog.update(Dialog.put_entry, _ACKS_FIELD, _ack_name(party, is_initial), b"%d %b" % (cseq, sdp))
         return self.keep_ack(cseq, self.client.build_ack(party, cseq, sdp))
 
     def keep_ack(self, cseq: int, ack: AckRequest | None) -> bool:
@@ -333,6 +356,15 @@ class Leg:
             ack.send()
         return ack is not None
 
+    def repeat_stored_ack(self, cseq: int) -> bool:
+        """Do as `repeat_ack` does, also for an ACK that another worker or node has stored."""
+        if self.repeat_ack(cseq):
+            return True
+        if (party := self.party) is None:
+            return False
+        sdp = dict(_read_stored_ack(party, is_initial) for is_initial in (False, True)).get(cseq)
+        return sdp is not None and cseq > 0 and self.keep_ack(cseq, self.client.build_ack(party, cseq, sdp))
+
     def _send_bye(self, party: Party, cseq: int, on_done: Callable[[], object]) -> None:
         def on_status(status: int) -> None:
             self.client.repeat_unconfirmed_bye(self.reference, status)
@@ -343,6 +375,20 @@ class Leg:
 
 def _entry_name(party: Party) -> bytes:
     return b"%d %b" % (party.is_caller, party.callee_tag[:MAX_TAG_BYTES])
+
+
+def _ack_name(party: Party, is_initial: bool) -> bytes:
+    return b"%d %b" % (is_initial, _entry_name(party))
+
+
+def _read_stored_ack(party: Party, is_initial: bool) -> tuple[int, bytes]:
+    """Return the CSeq and SDP of a party's initial ACK, or of the last later one with SDP. The CSeq is 0 if none."""
+    cseq, _, sdp = party.dialog.get_entry(_ACKS_FIELD, _ack_name(party, is_initial)).partition(b" ")
+    return int(cseq) if cseq.isdigit() else 0, sdp
+
+
+def _is_callee_of_own_call(party: Party) -> bool:
+    return not party.is_caller and party.dialog.get_entry(_SOLICITED_FIELD, _OWN_CALL_ENTRY) != b""
 
 
 def _read_solicited_cseq(party: Party) -> int:
@@ -359,6 +405,7 @@ def _allocate_solicited_cseq(party: Party) -> int:
 def _mark_as_own_call(call: Dialog, parent_key: bytes, asks_for_offer: bool) -> bool:
     mark_party_as_having_left(call, CallPartyReference(call.key, call.did, b"", True), transfer_call_key=parent_key)
     call.put_entry(_SOLICITED_FIELD, _INITIAL_INVITE_ENTRY, b"1" * asks_for_offer)
+    call.put_entry(_SOLICITED_FIELD, _OWN_CALL_ENTRY, b"1")
     return True
 
 

@@ -64,6 +64,11 @@ def test_calls_survive_races_with_replication(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
+    result = simulate(*sized(["--step=0.03"], full=["--step=0.004", "--seeds=3"]), module="mid_call")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.parametrize(("fault", "violation"), [("standby-deaf", "two nodes act"), ("active-deaf", "silent")])
 def test_simulation_fails_if_the_address_is_the_right_to_act(simulate, fault, violation):
     without_votes = """from proxy.cluster.lease.lease import Lease

@@ -104,6 +104,7 @@ OMITTED_FIELDS = {
 }
 # fields with name/value pairs
 PAIR_LIST_FIELDS = {"topology_hiding", "bridge_state", "parking_state", "transfer_state", "session_timer_state"}
+BINARY_FIELDS = (b"branches", b"response", b"solicited", b"legs", b"acks")
 BINARY_PAIR_NAMES = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
@@ -129,6 +130,7 @@ class Flow:
     """The interpreter state of one scenario."""
 
     def __init__(self, directory: Path) -> None:
+        self._senders: list[InDialogSender] = []
         self.directory = directory
         self._world: World | None = None
         self.cluster_state: SharedClusterState | None = None
@@ -428,6 +430,7 @@ class Flow:
         sweep = CollectingSweep(self.world.worker.dialog_tracker)
         due = sweep.process_due_dialogs()
         sender = InDialogSender(self.world.worker, self.world.worker.dialog_tracker)
+        self._senders.append(sender)  # it is part of a reference cycle, which a worker creates only once
         for key in sweep.due_keys:
             sender.send_due_requests_for_dialog(key)
         removed = sweep.remove_stale_profile_members()
@@ -495,7 +498,7 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     for spec in fields(part):
         value = getattr(part, spec.name)
         if spec.name == "unknown_optional_fields":  # these are binary, and have their own tests
-            value = [field for field in value if field[0] not in (b"branches", b"response", b"solicited", b"legs")]
+            value = [field for field in value if field[0] not in BINARY_FIELDS]
         if not value or spec.name in OMITTED_FIELDS:
             continue
         if spec.name.endswith("_ms"):

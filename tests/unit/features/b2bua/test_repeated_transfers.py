@@ -202,7 +202,7 @@ def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
     harness.world.start_worker()
     harness.world.wait(6)
     moved = carrier.last_sent("200")
-    assert harness.respond_again(third, third.last_sent("200")) == []
+    assert harness.respond_again(third, third.last_sent("200")) == ["ACK"]
     for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
         assert harness.respond_again(carrier, moved.replace(old, new, 1)) == []
     assert harness.respond_again(carrier, moved) == ["ACK"]

@@ -6,9 +6,10 @@ import pytest
 
 from proxy.dialog.bridge import STEP_BRIDGING_CALLS
 from proxy.features.b2bua.transfer import Transfer
-from tests.support.b2bua.blind_transfer import media_of
+from tests.support.b2bua.blind_transfer import CARRIER_SDP, TARGET_SDP, BlindTransfer, build_sdp, media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
+from tests.support.calls import policies
 from tests.support.features.blf_calls import answer, ring
 from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
@@ -81,3 +82,20 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
     harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(transferred_call_key(harness))
     harness.advance(1)
     assert media_of(third.last("INVITE").body) == media_of(OFFER_SDP)
+
+
+@pytest.mark.parametrize("has_offer", [True, False], ids=["offer in INVITE", "offer in 2xx"])
+@pytest.mark.parametrize(
+    "policy", [policies.transfer_cancel_on_leave, policies.hide_transfers, policies.b2bua_transfers]
+)
+def test_another_worker_repeats_the_ack_to_the_target_of_a_finished_transfer(tmp_path, policy, has_offer):
+    sdp = CARRIER_SDP if has_offer else build_sdp(4000, more="a=ice-ufrag:x")  # valid for only one answer
+    harness = BlindTransfer(tmp_path, sdp, policies.with_registrar(policy))
+    target = harness.target
+    assert bool(target.last("INVITE").body) == has_offer
+    answer_2xx = target.reply(200, "INVITE", headers=SDP, body=TARGET_SDP)
+    harness.send(target, answer_2xx), harness.advance(), harness.answer(harness.carrier, sdp)
+    harness.send(harness.transferor, harness.transferor.reply(200, "BYE")), harness.advance(3)
+    first = target.last("ACK")
+    harness.world.start_worker(), target.received.clear(), harness.send(target, answer_2xx)
+    assert [each.data for each in target.received] == [first.data]

@@ -74,6 +74,17 @@ def test_glare_is_retried_after_a_random_delay_until_the_limit(call, name, short
     assert (len(delays), call.outcomes) == (5, [Outcome.BUSY])
 
 
+@pytest.mark.parametrize("has_crossed", [True, False])
+def test_call_without_audio_does_not_wait_for_a_party_that_is_backing_off(call, has_crossed):
+    call.modify(call.bob, urgency=Urgency.RESTORES_AUDIO)
+    if has_crossed:
+        call.proxy.send(call.bob, call.bob.in_dialog("INVITE", headers=SDP_CONTENT_TYPE, body=sdp(5002)))
+    call.reply(call.bob, 491, "INVITE")
+    assert (call.seconds_until_retry(call.bob) < 0.2) == has_crossed
+    call.reply(call.bob, 491, "INVITE")
+    assert call.seconds_until_retry(call.bob) > 2
+
+
 @pytest.mark.parametrize("value", ["7", "7 (busy)", "7;duration=3"])
 def test_retry_after_is_honoured(call, value):
     call.modify(call.alice)
