@@ -70,6 +70,7 @@ nav:
       - Billing and CDRs: billing.md
       - Call transfer: transfers.md
       - Parking and pickup: parking.md
+      - Call recording: recording.md
       - BLF, presence and MWI: blf.md
       - Topology hiding and B2BUA mode: topology-hiding.md
   - Reaching phones:

@@ -60,6 +60,7 @@ FEATURES = (
     "pickup",
     "b2bua",
     "media_moves",
+    "recording",
 )
 LARGEST_IMPORT_CYCLE = 8  # modules, counting imports that are only for type annotations
 
@@ -108,6 +109,7 @@ SUPERVISOR = (
 
 # (importing module, imported module) -> reason for the exception.
 EXCEPTIONS = {
+    ("proxy.features.recording.metadata", "datetime"): "it formats the call's times, and reads no clock",
     ("proxy.api.public.server", "datetime"): "`now()` converts the worker's time, and reads no clock",
     ("proxy.storage.schema", "sqlalchemy"): (
         "tables and statements are data that SQLAlchemy turns into text; what reaches a database, "

@@ -36,7 +36,7 @@ USED_ELSEWHERE = {
         "address_changes", "unreachable_since", "caller_reason", "callee_reason",
     },
     "fields of the CDR type": {
-        "billed_to", "hung_up", "q850_cause", "setup_time",
+        "billed_to", "hung_up", "q850_cause", "setup_time", "siprec",
     },
     "fields that are set by their names": {
         "last_reinvite", "transferee_reconnect_cseq", "sdp_origins",

@@ -12,7 +12,7 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
-cdef unsigned int FLAG_END_UNCONFIRMED, GATEWAY_BYE_PENDING_FLAGS
+cdef unsigned int FLAG_END_UNCONFIRMED, FLAG_RECORDED, GATEWAY_BYE_PENDING_FLAGS
 cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, END_STATUS_CODE_OFFSET
 cdef int END_REASON_OFFSET
 cdef int ENDED_MS_OFFSET, DIALOG_ID_EPOCH_OFFSET, FLAGS_OFFSET

@@ -34,6 +34,7 @@ from proxy.dialog.layout import (
     FLAG_ANSWER_INFERRED_FROM_BYE,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_UNCONFIRMED,
+    FLAG_RECORDED,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     GATEWAY_BYE_PENDING_FLAGS,
@@ -52,6 +53,7 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.nat import host_of
 from proxy.dialog.record import read_dialog_string, read_leg_field
+from proxy.dialog.recording import format_recording_for_cdr
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.remote_phones import find_remote_phone
 from proxy.dialog.states import EndReason
@@ -229,6 +231,8 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, b"origid"))
         _add_json_string_to_cdr(b',"verstat":', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
+    if flags & FLAG_RECORDED:
+        line.add(b',"siprec":' + format_recording_for_cdr(encoded_dialog))
     if flags & FLAG_END_UNCONFIRMED or flags & GATEWAY_BYE_PENDING_FLAGS == GATEWAY_BYE_PENDING_FLAGS:
         line.add(b',"unconfirmed":true')
     if flags & FLAG_ANSWER_INFERRED_FROM_BYE:

@@ -81,6 +81,9 @@ class CallDetailRecord(TypedDict):
     1,200 bytes, it loses details, phrases and then its last entries."""
     media: NotRequired[dict[str, Any]]
     """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS; also relay changes."""
+    siprec: NotRequired[dict[str, Any]]
+    """For a [recorded call](recording.md#gaps): `session_id`, `recorders`, `pauses`, `seconds_paused` and
+    `seconds_unrecorded`."""
     forks: NotRequired[list[Any]]
     """If several branches of a forked call answered: `callee_tag`, `destination`, `answer` and
     `end` of each callee after the first."""

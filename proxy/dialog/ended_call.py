@@ -26,6 +26,7 @@ from proxy.dialog.layout import (
     FLAG_ACK_MISSING,
     FLAG_CALLER_ANONYMOUS,
     FLAG_HAS_BRIDGE_STATE,
+    FLAG_RECORDED,
     FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
@@ -33,6 +34,7 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
 )
 from proxy.dialog.record import read_dialog_string
+from proxy.dialog.recording import format_recording_for_history
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.dialog.view import DialogView
 from proxy.limits import causes
@@ -85,6 +87,8 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
         read_optional_field_value(encoded_dialog, b"transferred_by"),
         read_optional_field_value(encoded_dialog, b"moved" if is_answered else FAILURE_DETAILS_FIELD),
     )
+    if is_answered and get_u32(p, FLAGS_OFFSET) & FLAG_RECORDED:
+        texts = (*texts[:-1], b", ".join(filter(None, (texts[-1], format_recording_for_history(encoded_dialog)))))
     duration_ms = _read_duration_ms(encoded_dialog) if is_answered else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     event = encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)

@@ -18,6 +18,7 @@ from proxy.dialog.layout import (
     ENDED_MS_OFFSET,
     FLAG_CDR_WRITE_STARTED,
     FLAG_HAS_BRIDGE_STATE,
+    FLAG_RECORDER_LEG,
     FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
     GATEWAY_BYE_PENDING_FLAGS,
@@ -56,10 +57,13 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
     """Mark ended dialogs as final, so that no late 2xx revives them while their CDRs are written.
 
     Return the marked dialogs, without any that have changed or passed to another node meanwhile.
+    A dialog with a recorder gets no CDR, and is removed at once.
     """
     finalized = []
     for dialog in dialogs:
-        if dialog.is_owned() and _finalize_dialog(dialog):
+        if dialog.has_flag(FLAG_RECORDER_LEG):
+            dialog.remove()
+        elif dialog.is_owned() and _finalize_dialog(dialog):
             finalized.append(dialog)
     return finalized
 

@@ -619,6 +619,14 @@ OWN_REQUESTS_CHALLENGED: Final = declare_counter("sipherd:own_requests_challenge
 """In-dialog requests of the server that failed because it had no valid credentials for the party."""
 MEDIA_MOVES_WITHOUT_AUDIO: Final = declare_counter("sipherd:media_moves_without_audio")
 """Moves after which the new relay received no audio from a party that should send some."""
+RECORDER_SESSIONS: Final = declare_counter("sipherd:recorder_sessions")
+"""SIPREC sessions that a recorder has accepted."""
+RECORDER_FAILURES: Final = declare_counter("sipherd:recorder_failures")
+"""Times that a recorder rejected a request, hung up or fell silent, or that none was available."""
+RECORDING_PAUSES: Final = declare_counter("sipherd:recording_pauses")
+"""Pauses of SIPREC recordings."""
+MS_UNRECORDED: Final = declare_counter("sipherd:ms_unrecorded")
+"""Milliseconds of calls that should have been recorded and were not. A gap is added when it ends."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -162,6 +162,8 @@ FAILING_CASES = [
     ("stir_cache_clear",),
     ("rtpengine_move", "127.0.0.1:1"),
     ("cluster_hand_over",),
+    ("recording_pause", "no-call"),
+    ("recording_resume", "no-call"),
 ]
 CALL_CASES = [
     (lambda call: ("dlg_end_dlg", call.id), lambda node, call: call.bob.expect(method="BYE")),

@@ -131,6 +131,14 @@ def test_api_writes_need_full_access(node):
     assert " ".join(line["put"] for line in node.audit(2, action="PATCH /api/v1/users")).split() == ids
 
 
+def test_pause_of_a_recording_needs_full_access_and_a_recorded_call(node):
+    path = "/api/v1/calls/no%40call/recording"
+    requests = [("support", "PUT", '{"paused": true}'), ("anna", "PUT", '{"paused": 1}'), ("anna", "GET", "")]
+    assert [node.request(account, method, path, body)[0] for account, method, body in requests] == [403, 422, 405]
+    assert node.request("anna", "PUT", path, '{"paused": true}')[0] != 200
+    assert node.audit(operator="anna", action="recording_pause", dialog_id="no@call")
+
+
 @pytest.mark.parametrize(("method", "path"), [("POST", "/mi"), ("GET", "/"), ("PATCH", "/api/v1/users")])
 def test_anonymous_and_oversized_requests_are_rejected(node, method, path):
     assert node.request("", method, path)[0] == 401

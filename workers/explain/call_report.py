@@ -28,6 +28,7 @@ def build_call_report(call: Call, outcome: Outcome, sources: Mapping[str, Sequen
         "reason": outcome.reason,
         "cause": outcome.cause,
         "redirects": outcome.redirects,
+        **({"recorders": outcome.recorders} if outcome.recorders else {}),
         "error": outcome.error,
         "not_run": outcome.withheld,
         "log": [*dict.fromkeys(_format_log_event(*each) for each in outcome.log if "trace" not in each[1])],
@@ -60,6 +61,7 @@ def format_call_report(report: Mapping[str, Any]) -> Iterator[str]:
     sections = {
         "Policy lines": [*_format_policy_lines(report["lines"])],
         "Destinations, in failover order": [*_format_attempts(report)],
+        "Recording": [f"by SIPREC to {report['recorders']}, from the answer on"] if "recorders" in report else [],
         "Skipped": [f"{name}: {reason}" for name, reason in report["skipped"].items()],
         "Not run": report["not_run"],
         "Log": report["log"],

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from proxy.core.branch import Branch
 from proxy.dialog.default_cause import default_cause
+from proxy.dialog.recording import load_recording
 from proxy.errors import SipherdError
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.causes import CAUSES
@@ -64,6 +65,8 @@ class Outcome:
     reason: str = ""
     cause: str = ""
     redirects: tuple[str, ...] = ()
+    recorders: str = ""
+    """The gateway set that would record the call."""
     account: str = ""
     error: str = ""
     withheld: list[str] = field(default_factory=list)
@@ -197,6 +200,8 @@ class _Simulation:
         outcome.error = sandbox.log.find_error() or outcome.error or sandbox.error_at_start
         if request is not None:
             outcome.account = (request.forwarding.authenticated_caller or b"").decode(errors="replace")
+            if request.forwarding.dialog is not None and (recording := load_recording(request.forwarding.dialog)):
+                outcome.recorders = recording.gateway_set.decode()
             if not outcome.attempts and (request.failure_cause or request.rejected_by):
                 cause = CAUSES.get(request.failure_cause or default_cause(request.rejected_by, outcome.status))
                 outcome.cause = "" if cause is None else cause.text

@@ -17,6 +17,7 @@ from proxy.features.blf.notify import NotifySender
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.media_moves.scheduler import encode_check_request
 from proxy.features.pickup.call_pickup import add_pickup_branch
+from proxy.features.recording.recordings import enable_recording
 from proxy.features.uac.credentials import PartyCredentials
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.versions.hlc import HybridClock
@@ -118,6 +119,7 @@ def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerC
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
+        enable_recording(worker)
         worker.features[PartyCredentials] = PartyCredentials(
             (each.party_key, (each.username.encode(), each.password.encode()))
             for each in process_context.config.dialog.credentials

@@ -22,6 +22,7 @@ from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
+from proxy.features.recording.recordings import Recordings
 from proxy.features.stir_shaken.feature import drop_certificate
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
@@ -79,6 +80,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     worker.features[DialogReferenceTranslator] = DialogReferenceTranslator() if script.uses_topology_hiding else None
     if (calls := worker.features.get(CallTracker)) is not None:
         calls.forks.stores_sdp = script.uses_transfers
+    if script.records_calls and Recordings in worker.features:
+        worker.features[Recordings].follow_forwarded_requests()
     worker.features[PolicyServices].find_password = script.find_password
     trusted = worker.features[GatewayAndTrustedAddresses]
     worker.features[InDialogScreening] = InDialogScreening(trusted) if script.screens_caller_id else None

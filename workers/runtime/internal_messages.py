@@ -14,6 +14,7 @@ from collections import deque
 from typing import Final
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, CALL_PICKUP_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
+from proxy.features.recording.messages import STEP_DUE_IPC_TYPE
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.inbox import InterProcessQueue
@@ -75,6 +76,7 @@ class InternalMessage(enum.IntEnum):
     BRIDGED_LEG_WORK_DUE = BRIDGED_LEG_ACTION_DUE_IPC_TYPE
     CALLS_ADOPTED = 50  # the storage process has loaded another node's calls
     CHECK_MEDIA = 57  # ask the media relay of a call, and move the call if necessary
+    RECORDING_STEP = STEP_DUE_IPC_TYPE  # bring the recording of a call up to date
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 

@@ -127,6 +127,11 @@ class RoutingScript:
             return self.handlers.handles_invites
         return self._references_any_api_method("transfer", "park", "on_hang_up")
 
+    @property
+    def records_calls(self) -> bool:
+        """True if the script may send calls to SIPREC recorders."""
+        return self._references_any_api_method("record_to")
+
     def _references_any_api_method(self, *methods: str) -> bool:
         return not self.referenced_identifiers.isdisjoint(methods)
 

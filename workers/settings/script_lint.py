@@ -444,6 +444,9 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield f"park() without [media] {missing}: parked callers hear silence"
     if "anchor_media" in called_names and not media_settings["rtpengine"]:
         yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
+    if "record_to" in called_names and not (media_settings["rtpengine"] and "anchor_media" in called_names):
+        missing = "anchor_media()" if media_settings["rtpengine"] else "[media] rtpengine and anchor_media()"
+        yield f"record_to() without {missing}: no call is recorded"
 
 
 def _find_unknown_sharing_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:
@@ -467,7 +470,7 @@ def _argument_to_str_or_empty(value: object) -> str:
 
 
 def _check_gateway_set(arguments: _CallArguments, config: Config) -> str:
-    name = _argument_to_str_or_empty(arguments.get("gateways"))
+    name = _argument_to_str_or_empty(arguments.get("gateways") or arguments.get("recorders"))
     tables = {
         set_name for set_name, item in config.gateways.items() if item.table not in {"", *TABLES_WITH_ONE_GATEWAY_SET}
     }
@@ -583,6 +586,7 @@ _CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[_CallArguments, Config], 
     "pipe": _check_rate_limit_pipe,
     "profile_size": _check_dialog_profile,
     "rate_limit": _check_rate_limit_pipe,
+    "record_to": _check_gateway_set,
     "redirect_on_hang_up": _check_dialogs_enabled,
     "relay_to": _check_gateway_set,
     "routes": _check_routing_table,

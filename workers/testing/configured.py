@@ -182,10 +182,18 @@ class _FakeMediaRelays:
         respond_as_media_relay(self._relay_client, relay_address, datagram)
 
 
+def _build_subscription_offer(command: dict[bytes, bytes]) -> bytes:
+    """Return the SDP with which rtpengine offers one party's audio to a recorder."""
+    protocol, port = command[b"transport-protocol"], 30_000 + 2 * command[b"to-tag"][-1]
+    crypto = b"a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:%040d\r\n" % port if b"SAVP" in protocol else b""
+    return b"v=0\r\nc=IN IP4 0.0.0.0\r\nm=audio %d %b 8 0\r\n%b" % (port, protocol, crypto)
+
+
 def respond_as_media_relay(client: MediaRelayClient, relay_address: str, datagram: bytes) -> None:
     """Respond immediately to an ng protocol command, as rtpengine would."""
     cookie, _, body = datagram.partition(b" ")
-    text = bencode_loads(body).get(b"sdp", b"")
+    command = bencode_loads(body)
+    text = _build_subscription_offer(command) if command[b"command"] == b"subscribe request" else command.get(b"sdp")
     host = relay_address.rpartition(":")[0].strip("[]")
     connection_line = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
     response: dict[str, BencodeValue] = {"result": "ok"}

@@ -26,6 +26,7 @@ from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
+from proxy.features.recording.recordings import enable_recording
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
@@ -190,6 +191,7 @@ class FakeWorker:
             tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
             set_dialog_tracker(self.worker, tracker)
             self.bridged_calls = enable_bridging(self.worker, tracker)
+            enable_recording(self.worker)
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         install_policy(self.worker, self.core, self.script)

@@ -3,4 +3,4 @@ from proxy.shm.history_codec cimport add_answered_call_to_history, is_answered_c
 from proxy.shm.packed cimport get_u16
 
 cdef int NODE_ID_OFFSET
-cdef unsigned int BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
+cdef unsigned int BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_RECORDER_LEG

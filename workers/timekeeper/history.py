@@ -10,7 +10,7 @@ from typing import Final
 import cython
 
 from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
+from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_RECORDER_LEG
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
@@ -218,10 +218,10 @@ class EventHistoryWriter:
 
         `key` and `payload` are the call's entry in the dialog table. The call is skipped while a
         BYE is still pending, unless it `is_being_removed`, and once the writing of its CDR has started.
-        An INVITE that was only challenged (401, 407) is not recorded.
+        An INVITE that was only challenged (401, 407) is not recorded, nor is a dialog with a recorder.
         """
         flags = call.flags
-        if flags & FLAG_CDR_WRITE_STARTED or (flags & BYE_PENDING_FLAGS and not is_being_removed):
+        if flags & (FLAG_CDR_WRITE_STARTED | FLAG_RECORDER_LEG) or (flags & BYE_PENDING_FLAGS and not is_being_removed):
             return
         body = encode_call_event(call, self._node_id)
         if is_answered_call(body):

@@ -16,7 +16,8 @@ import orjson
 from proxy.dialog.call_detail import build_cdr, decode_utf8_for_json, ms_to_seconds
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.header import read_answered_ms
+from proxy.dialog.header import has_flag, read_answered_ms
+from proxy.dialog.layout import FLAG_RECORDER_LEG
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
@@ -280,7 +281,7 @@ class AnsweredCallReporter:
     def _report_if_answered(self, key: bytes, payload: bytes | None) -> None:
         if payload is None or not is_record_well_formed(payload) or is_dialog_tombstone(payload):
             return
-        answered_ms = read_answered_ms(payload)
+        answered_ms = 0 if has_flag(payload, FLAG_RECORDER_LEG) else read_answered_ms(payload)
         is_late = (
             answered_ms < self._min_answer_time_to_report_ms or self._reported_answer_times.get(key) == answered_ms
         )

@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar, overload
 
 from proxy.api.public.values import decode_text, encode_text
+from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.dialog import Dialog as InternalDialog
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
+from proxy.features.recording.operations import set_paused
 from proxy.script_tables.table import ScriptTable
 
 DefaultValueT = TypeVar("DefaultValueT")
@@ -30,10 +32,10 @@ class Dialog:
             request.dialog.set_variable("tariff", "flat")
     """
 
-    __slots__ = ("_dialog",)
+    __slots__ = ("_dialog", "_request")
 
-    def __init__(self, dialog: InternalDialog) -> None:
-        self._dialog = dialog
+    def __init__(self, dialog: InternalDialog, request: ProxyRequest) -> None:
+        self._dialog, self._request = dialog, request
 
     @property
     def id(self) -> str:
@@ -114,6 +116,30 @@ class Dialog:
             raise ValueError(f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}")
         now = self._dialog.store.wall
         return bool(self._dialog.update(_set_dialog_lifetime, seconds, now))
+
+    async def pause_recording(self) -> bool:
+        """Pause the call's SIPREC recording, for example while a card number is given.
+
+        Returns:
+            True once the media relay sends the recorder no more audio. False if the call is not recorded, or the
+            relay has not confirmed that within two seconds; the server then keeps trying.
+
+        Example:
+            paused = await request.dialog.pause_recording()
+        """
+        return await set_paused(self._request, self._dialog, True)
+
+    async def resume_recording(self) -> bool:
+        """Resume a paused recording.
+
+        Returns:
+            True once the media relay sends a recorder audio again. False if the call is not recorded, or that has
+            not happened within two seconds; the server then keeps trying.
+
+        Example:
+            await request.dialog.resume_recording()
+        """
+        return await set_paused(self._request, self._dialog, False)
 
 
 def _set_dialog_lifetime(record: DialogView, seconds: int, now: int) -> bool:

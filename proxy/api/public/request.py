@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection, Iterable
+from collections.abc import Awaitable, Collection, Iterable, Mapping
 from typing import Any, Literal
 
 import cython
@@ -59,6 +59,7 @@ from proxy.features.gateways.failover import relay_to as relay_to_gateways
 from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.features.pickup.call_pickup import pick_up
+from proxy.features.recording.operations import record_to
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
@@ -525,7 +526,7 @@ class Request(RequestEditor):
     def dialog(self) -> Dialog | None:
         """The tracked dialog that this request belongs to or has created; None if there is none."""
         dialog = self._request._dialog()
-        return None if dialog is None else Dialog(dialog)
+        return None if dialog is None else Dialog(dialog, self._request)
 
     def create_dialog(self, flags: str = "", *, timeout: int = 0, tag: str = "") -> bool:
         """Start tracking the call now and set its options. Call this before `relay`.
@@ -653,6 +654,27 @@ class Request(RequestEditor):
         on_leave = "cancel" if cancel_on_hang_up else "go on"
         awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate, headers)
         return MissingAwaitDetector("transfer", awaitable)
+
+    def record_to(self, recorders: str, *, profile: str = "", headers: Mapping[str, str] | None = None) -> bool:
+        """Have a SIPREC recorder record this call from its answer on. The call also needs `anchor_media()`.
+
+        Args:
+            recorders: The name of a `[gateways.NAME]` section. One of its members records at a time.
+            profile: "srtp" always encrypts the audio to the recorder, and "rtp" never. By default it is
+                encrypted if a party's is.
+            headers: Further headers for the INVITE to the recorder.
+
+        Returns:
+            False if no media relay is configured, or the request does not start a tracked call.
+
+        Raises:
+            ValueError: There is no such gateway set, or the profile or a header is invalid.
+
+        Example:
+            request.anchor_media()
+            request.record_to("recorders", headers={"X-Customer": "acme"})
+        """
+        return record_to(self._request, recorders, profile, headers or {})
 
     def park(self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = "") -> bool:
         """Answer this INVITE and park the caller. This needs `[dialog]`.

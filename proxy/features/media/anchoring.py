@@ -8,7 +8,7 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
+from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.move_state import (
     count_move_result,
@@ -25,7 +25,7 @@ from proxy.features.media.quality import (
     parse_media_relay_quality_stats,
 )
 from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
-from proxy.features.media.session import MediaSession, decode_media_session
+from proxy.features.media.session import RELEASED_SESSION, MediaSession, decode_media_session
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO
 from proxy.sip.message import Message
 
@@ -137,7 +137,7 @@ class MediaAnchor:
         self, dialog: Dialog, session: MediaSession, relay_name: str, session_id: bytes, on_deleted: NgCallback
     ) -> None:
         """Delete a session on a relay, and pass the response with its statistics to `on_deleted`."""
-        if session.has_unused_legs():
+        if session.has_unused_legs() or dialog.has_flag(FLAG_RECORDED):  # a recorder's subscriptions are legs too
             on_deleted = partial(self._delete_unused_legs, relay_name, session_id, on_deleted)
         caller = session.tag_at_relay(dialog_caller_tag(dialog))
         self.relay_client.delete_session(relay_name, session_id, on_deleted, caller)
@@ -260,7 +260,8 @@ def add_call_quality(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:
 
 def remove_media_session(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:
     """Replace a call's media session with its final statistics."""
-    dialog.media_relay_state, dialog.media_stats = b"", merge_quality_stats(dialog.media_stats, new_stats)
+    dialog.media_relay_state = b"" if dialog.is_live else RELEASED_SESSION
+    dialog.media_stats = merge_quality_stats(dialog.media_stats, new_stats)
     dialog.flags &= ~FLAG_USES_MEDIA_RELAY
     if dialog.media_move:
         put_move_result(dialog, "", dialog.ended_ms)

@@ -10,6 +10,7 @@ import orjson
 from proxy.features.media.relays import NgResponse
 from proxy.features.media.session import LINK_TAG_SUFFIX
 
+SUBSCRIPTION_TAG_PREFIX = b"recorder "  # of the legs that a relay lists beside the parties; no SIP tag has a space
 CallQualityStatsDict = dict[str, Any]
 MIN_AUDIO_GAP_S = 10  # longer than the usual interval between RTCP reports
 
@@ -31,6 +32,8 @@ def find_relay_parties(ng_response: Any, caller: bytes) -> dict[str, Any]:
     """Return a relay response's entries for "caller" and "callee". Of several, the one with the most packets counts."""
     parties: dict[str, Any] = {}
     for tag, party in (ng_response.get(b"tags") or {}).items():
+        if tag.startswith(SUBSCRIPTION_TAG_PREFIX):
+            continue
         name = "caller" if tag.removesuffix(LINK_TAG_SUFFIX) == caller else "callee"
         if (
             name not in parties
@@ -67,14 +70,6 @@ def _read_party(party: Any, reports: Any) -> tuple[CallQualityStatsDict, int]:
             if report:
                 stats |= _rtcp_averages(report)
     return stats, last_audio_at
-
-
-def count_packets_from(ng_response: Any, tag: bytes) -> int | None:
-    """Return how many RTP packets a relay has accepted from the party with `tag`; None if its response does not say."""
-    try:
-        return int(_read_party(ng_response[b"tags"][tag], None)[0]["packets"])
-    except (AttributeError, KeyError, TypeError, ValueError):
-        return None
 
 
 def lacks_audio(stats: CallQualityStatsDict) -> bool:

@@ -93,6 +93,11 @@ def test_incoming_call_shows_lines_destinations_and_invite(node, explain):
     assert "authorize" not in text
 
 
+def test_recorders_are_named(node, explain, tmp_path):
+    policy = policy_with(node, tmp_path / "new.py", 'request.record_to("pool")')
+    assert "by SIPREC to pool" in explain("--from", ALICE, BOB, "--policy", policy)[1]
+
+
 def test_nothing_is_sent_or_changed(node, explain, tmp_path):
     def read_state():
         calls = node.server.ctl("dlg_list"), node.server.ctl("history", "+4989777")["events"]

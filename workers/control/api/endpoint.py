@@ -21,6 +21,7 @@ from sqlalchemy.engine import make_url
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PENDING_HEADER, PROBLEM_CONTENT_TYPE, build_document
 from workers.control.api.record_reader import RecordReader
+from workers.control.api.recording import find_call_id, put_recording
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
@@ -84,7 +85,7 @@ class ApiEndpoint(HttpCommandEndpoint):
             methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
             self._identify_by_token(request)
-            methods = _resolve_api_path_or_raise_404(request).allowed_http_methods
+            methods = ("PUT",) if find_call_id(path) else _resolve_api_path_or_raise_404(request).allowed_http_methods
         if request.method.decode() not in methods:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
 
@@ -147,8 +148,8 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     async def _read_record(self, request: h11.Request) -> bytes:
         """Return the encoded response to a plain GET of one record; empty if the request needs a fork of its own."""
-        is_record = _resolve_api_path_or_raise_404(request).path_segments
-        if request.method != b"GET" or not is_record or b"if-match" in dict(request.headers):
+        is_record = request.method == b"GET" and _resolve_api_path_or_raise_404(request).path_segments
+        if not is_record or b"if-match" in dict(request.headers):
             return b""
         if self._reader is None or self._reader.has_exited:
             if self._reader is not None:
@@ -165,6 +166,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         return b"" if output.startswith(b"5") else output
 
     def _execute_and_disconnect(self, request: h11.Request, body: bytes, operator: Operator) -> bytes:
+        if call_id := find_call_id(request_path(request).decode()):  # the command writes the audit line
+            result, document = put_recording(self._commands, operator, call_id, body)
+            return b"%d\n%b" % (result, orjson.dumps(document))
         output = self._execute(request, body)
         status = int(output[:3])
         # Any other status means that the batch was rejected as a whole.

@@ -8,6 +8,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
+from workers.control.api.recording import RECORDING_PATH, RECORDING_SCHEMA
 from workers.control.api.requests import BASE_PATH, DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
 from workers.control.http_endpoint import MAX_BODY_BYTES
 from workers.provisioning.models import User
@@ -78,6 +79,7 @@ def build_document(resources: Collection[ApiResource]) -> JsonObject:
         placeholders = "/".join(f"{{{parameter.name}}}" for parameter in resource.path_parameters)
         paths[collection] = _operations_for_collection(resource)
         paths[f"{collection}/{placeholders}"] = _operations_for_one_record(resource)
+    paths[RECORDING_PATH] = _operations_for_recording()
     return {
         "openapi": "3.1.0",
         "info": {
@@ -90,7 +92,7 @@ def build_document(resources: Collection[ApiResource]) -> JsonObject:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": _build_schemas(resources),
+            "schemas": _build_schemas(resources) | {"Recording": RECORDING_SCHEMA},
         },
     }
 
@@ -141,9 +143,9 @@ def _operations_for_collection(resource: ApiResource) -> JsonObject:
         {"name": key, "in": "query", "description": text, "schema": id_schema} for key, text in resource.filters.items()
     ]
     return {
-        "get": _build_operation(resource, f"list_{name}", {200: page})
+        "get": _build_operation(resource.name, f"list_{name}", {200: page})
         | {"parameters": [*_PAGING_PARAMETERS, *filters]},
-        "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 412, 413)
+        "patch": _build_operation(resource.name, f"change_{name}", {200: counts}, 400, 412, 413)
         | {"parameters": [_IF_NONE_MATCH_PARAMETER], "requestBody": _request_body(resource.patch_request_model)},
     }
 
@@ -163,16 +165,24 @@ def _operations_for_one_record(resource: ApiResource) -> JsonObject:
             }
             for parameter in resource.path_parameters
         ],
-        "get": _build_operation(resource, f"get_{name}", {200: _build_response("The record.", model)}, 404),
-        "put": _build_operation(resource, f"put_{name}", put_responses, 400, 404, 412, 413)
+        "get": _build_operation(resource.name, f"get_{name}", {200: _build_response("The record.", model)}, 404),
+        "put": _build_operation(resource.name, f"put_{name}", put_responses, 400, 404, 412, 413)
         | {"parameters": [_IF_NONE_MATCH_PARAMETER], "requestBody": _request_body(resource.body_model)},
-        "delete": _build_operation(resource, f"delete_{name}", {204: {"description": "Deleted."}}, 404),
+        "delete": _build_operation(resource.name, f"delete_{name}", {204: {"description": "Deleted."}}, 404),
     }
 
 
-def _build_operation(
-    resource: ApiResource, operation_id: str, success_responses: dict[int, JsonObject], *errors: int
-) -> JsonObject:
+def _operations_for_recording() -> JsonObject:
+    call = {"name": "id", "in": "path", "required": True, "schema": _STRING_SCHEMA | {"minLength": 1}}
+    responses = {200: _build_response("The media relay has confirmed the change.", "Recording")}
+    body = {"required": True, "content": {JSON_CONTENT_TYPE: {"schema": _schema_ref("Recording")}}}
+    return {
+        "parameters": [call | {"description": "The call's dialog ID or Call-ID.", "example": "a84b4c76e66710"}],
+        "put": _build_operation("calls", "put_recording", responses, 400, 404, 413) | {"requestBody": body},
+    }
+
+
+def _build_operation(tag: str, operation_id: str, success_responses: dict[int, JsonObject], *errors: int) -> JsonObject:
     failures = {
         status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_CONTENT_TYPE)
         for status in (*_COMMON_ERROR_STATUSES, *errors)
@@ -180,7 +190,7 @@ def _build_operation(
     return {
         "operationId": operation_id,
         "summary": operation_id.replace("_", " ").capitalize(),
-        "tags": [resource.name],
+        "tags": [tag],
         "responses": {str(status): item for status, item in sorted((success_responses | failures).items())},
     }
 

@@ -38,6 +38,7 @@ from workers.control.commands.media import MediaCommands
 from workers.control.commands.media_moves import MediaMoveCommands
 from workers.control.commands.parking import ParkingCommands
 from workers.control.commands.permissions import hide_secrets, is_change
+from workers.control.commands.recording import RecordingCommands
 from workers.control.commands.script_tables import ScriptTableCommands
 from workers.control.commands.status_report import StatusReportCommands
 from workers.control.commands.stir import StirCommands
@@ -65,6 +66,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     MediaMoveCommands,
     StirCommands,
     ParkingCommands,
+    RecordingCommands,
     HistoryCommands,
     LocationCommands,
     ScriptTableCommands,
@@ -246,7 +248,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
     "Transfers, B2BUA and call parking": (B2bCommands, ParkingCommands),
     "Gateways and routing": (GatewayCommands, GatewayQualityCommands),
     "Rate limits and blocking": (LimitCommands,),
-    "Media relays": (MediaCommands, MediaMoveCommands),
+    "Media relays": (MediaCommands, MediaMoveCommands, RecordingCommands),
     "STIR/SHAKEN": (StirCommands,),
     "Connections": (ConnectionCommands,),
     "Policy tables": (ScriptTableCommands,),

@@ -27,7 +27,7 @@ _COMMANDS_BY_SCOPE: Final = {
     """,
     Scope.ACTIVE_NODE: """
         b2b_bridge b2b_terminate_call b2b_trigger_scenario cluster_hand_over dlg_end_dlg dlg_push_var dlg_set_profile
-        dlg_unset_profile profile_end_dlgs rtp_relay_update rtpengine_move
+        dlg_unset_profile profile_end_dlgs recording_pause recording_resume rtp_relay_update rtpengine_move
     """,
     Scope.REPLICATED: "table_remove table_set ul_add ul_rm ul_rm_contact",
 }

@@ -1,0 +1,1 @@
+"""Call recording with SIPREC (RFC 7865 and RFC 7866)."""

@@ -1,0 +1,214 @@
+"""The recording follows whatever happens to the call: each party stays on its own track, as the metadata says."""
+
+import re
+
+import pytest
+
+from tests.support.media.endpoint import SDP_TYPE
+from tests.support.media.office import MOVE_REASONS
+
+each_mode = pytest.mark.parametrize("office", [{}, {"is_b2bua": True}], indirect=True, ids=["proxy", "b2bua"])
+
+
+def answer_with_early_sdp(call, tag=""):
+    call.endpoint.send(call.sip.reply(200, "INVITE", SDP_TYPE, tag, body=call.local))
+
+
+@each_mode
+def test_call_is_offered_to_one_recorder(office):
+    office.record_options["headers"] = {"X-Customer": "acme"}
+    calls = office.connect()
+    office.assert_recorded(*calls)
+    office.wait(11)
+    (invite,), (summary,) = office.recorders[0].invites, office.finish(calls[1])
+    assert invite.request_uri == b"sip:recorder@192.0.2.200"
+    assert (invite.named(b"Require"), invite.named(b"X-Customer")) == ([b"siprec"], [b"acme"])
+    assert invite.named(b"Contact")[0].endswith(b">;+sip.src")
+    assert summary == {
+        "session_id": office.recorders[0].metadata.find("{*}session").get("session_id"),
+        "recorders": ["first"],
+        "pauses": 0,
+        "seconds_paused": 0,
+        "seconds_unrecorded": 0,
+    }
+    assert not office.recorders[1].sip.received
+
+
+@pytest.mark.parametrize("status", [200, 486])
+def test_recording_starts_at_the_answer(office, status):
+    alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    bob.call_status = 183
+    alice.dial("bob"), office.wait(2)
+    office.assert_unrecorded(alice.call, bob.call)
+    assert not office.recorders[0].invites
+    bob.call.respond(status)
+    if status == 200:
+        office.assert_recorded(alice.call, bob.call)
+        assert office.finish(alice.call)[0]["seconds_unrecorded"] == 0
+    else:
+        office.wait(3)
+        assert not office.recorders[0].invites
+
+
+def test_late_offer(office):
+    alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    alice.dial("bob", has_offer=False), office.wait(1)
+    office.assert_recorded(alice.call, bob.call)
+    office.finish(alice.call)
+
+
+@each_mode
+@pytest.mark.parametrize("winner", [0, 1])
+def test_fork_with_early_media_records_the_phone_that_answers(office, winner):
+    alice, phones = office.phone("alice", "rtp"), [office.phone("bob", "rtp") for _ in range(2)]
+    phones[0].call_status = phones[1].call_status = 183
+    alice.checker.checks_origin = False  # the relay numbers the early answers of all phones in one sequence
+    alice.dial("bob"), answer_with_early_sdp(phones[winner].call)
+    office.assert_recorded(alice.call, phones[winner].call)
+    office.finish(alice.call)
+
+
+def test_answer_with_another_tag_than_the_early_media(office):
+    alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    bob.call_status = 183
+    alice.dial("bob")
+    answer_with_early_sdp(bob.call, "other")
+    office.assert_recorded(alice.call, bob.call)
+    office.finish(alice.call)
+
+
+@each_mode
+@pytest.mark.parametrize("party", [0, 1])
+def test_hold_and_codec_change_keep_the_tracks_and_their_codec(office, party):
+    calls = office.connect()
+    office.assert_recorded(*calls)
+    calls[party].hold(), office.wait(1), calls[party].hold(False)
+    office.assert_recorded(*calls)
+    for call in calls:
+        call.codecs = call.endpoint.codecs = ["0"]
+    calls[party].hold(False, "UPDATE")
+    office.assert_recorded(*calls)
+    assert office.recorders[0].streams[0].formats[0] == "8"
+    assert len({invite.call_id for invite in office.recorders[0].invites}) == 1
+    assert office.finish(calls[party])[0]["seconds_unrecorded"] == 0
+
+
+@each_mode
+@pytest.mark.parametrize("transferor", [0, 1])
+def test_blind_transfer_replaces_a_participant(office, transferor):
+    calls, carol = [*office.connect()], office.phone("carol", "rtp")
+    office.assert_recorded(*calls)
+    calls[transferor].transfer("carol"), office.wait(1)
+    calls[transferor] = carol.call
+    office.assert_recorded(*calls)
+    assert len({invite.call_id for invite in office.recorders[0].invites}) == 1
+    assert sum(each["seconds_unrecorded"] for each in office.finish(carol.call)) < 0.2
+
+
+@each_mode
+@pytest.mark.parametrize("unrecorded", ["", "bob", "carol"])
+def test_attended_transfer_leaves_one_recording(office, unrecorded):
+    office.unrecorded_users, carol = {unrecorded}, office.phone("carol", "rtp")
+    alice, bob = office.connect()
+    bob.hold(), bob.transfer("carol", bob.endpoint.dial("carol")), office.wait(2)
+    office.assert_recorded(alice, carol.call)
+    office.finish(alice)
+
+
+@each_mode
+def test_parked_call_is_recorded_with_whoever_fetches_it(office):
+    (alice, bob), carol = office.connect(), office.phone("carol", "rtp")
+    bob.transfer("701"), office.wait(2)
+    carol.dial("701"), office.wait(2)
+    office.assert_recorded(alice, carol.call)
+    office.finish(carol.call)
+
+
+def test_recording_survives_transfers_of_both_parties(office):
+    (alice, bob), carol, dave = office.connect(), office.phone("carol", "rtp"), office.phone("dave", "rtp")
+    office.unrecorded_users = {"carol", "dave"}
+    bob.transfer("carol"), office.wait(1), alice.transfer("dave"), office.wait(2)
+    office.assert_recorded(
+        *sorted([dave.call, carol.call], key=lambda call: office.recorders[0].senders.index(call.endpoint.user))
+    )
+    assert len({each["session_id"] for each in office.finish(dave.call)}) == 1
+
+
+def test_picked_up_call_names_who_speaks(office):
+    alice, bob, carol = (office.phone(user, "rtp") for user in ("alice", "bob", "carol"))
+    bob.call_status = 180
+    ringing = alice.dial("bob")
+    carol.dial("*8bob"), alice.send(ringing.sip.cancel()), office.wait(2)
+    office.assert_recorded(carol.call, alice.call)
+    office.finish(carol.call)
+
+
+@pytest.mark.parametrize("reason", MOVE_REASONS)
+def test_recording_follows_the_media_to_another_relay(office, reason):
+    calls = office.connect()
+    office.wait(5), office.start_move(reason), office.wait(3)
+    office.assert_recorded(*calls)
+    (summary,) = office.finish(calls[0])
+    assert summary["recorders"] == ["first"]
+    assert summary["seconds_unrecorded"] < 3
+
+
+def test_worker_may_crash_before_any_message(office):
+    """The parties' own messages are delivered first, so that only the recording has to recover."""
+    office.expected_warnings = {"recorder has failed"}
+    alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    for crash_at in range(1, 12):
+        steps = iter(range(crash_at - 1, -1_000, -1))
+        alice.checker.violations.clear()
+
+        def crash(steps=steps):
+            is_answered = any(call.is_live and call.answered_ms for call in office.dialogs())
+            if is_answered and alice.call.sip.peer and next(steps) == 0:
+                office.restart_worker()
+
+        office.before_delivery = crash
+        alice.dial("bob"), office.wait(2)
+        office.before_delivery = lambda: None
+        recorder = next(index for index, each in enumerate(office.recorders) if each.open_sessions)
+        office.assert_recorded(alice.call, bob.call, by=recorder)
+        office.finish(alice.call)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "profile", "protocol"),
+    [
+        (("srtp", "rtp"), "", "RTP/SAVP"),
+        (("rtp", "webrtc"), "", "RTP/SAVP"),
+        (("rtp", "rtp"), "srtp", "RTP/SAVP"),
+        (("srtp", "rtp"), "rtp", "RTP/AVP"),
+        (("rtp+video", "rtp+video"), "", "RTP/AVP"),
+    ],
+)
+def test_encryption_has_keys_of_its_own(office, kinds, profile, protocol):
+    office.record_options["profile"] = profile
+    calls = office.connect(kinds)
+    (packet, *_), recorder = office.assert_recorded(*calls), office.recorders[0]
+    assert [(stream.kind, stream.protocol) for stream in recorder.streams] == [("audio", protocol)] * 2
+    assert (b"\x2a" * 160 in packet) == (protocol == "RTP/AVP")
+    keys = re.findall(r"inline:([\w+/]+)", "".join(call.local + call.remote for call in calls))
+    assert not [key for key in keys for invite in recorder.invites if key.encode() in invite.body]
+    office.finish(calls[0])
+
+
+def test_recorder_that_takes_no_encryption_gets_no_audio(office, monkeypatch):
+    office.expected_warnings, office.record_options["profile"] = {"recorder has failed"}, "srtp"
+    for recorder in office.recorders:
+        monkeypatch.setattr(recorder, "build_sdp", lambda build=recorder.build_sdp: build().replace("SAVP", "AVP"))
+    calls = office.connect()
+    office.wait(2), office.assert_unrecorded(*calls)
+    assert not any(recorder.open_sessions for recorder in office.recorders)
+
+
+def test_names_stay_text_in_the_metadata(office):
+    alice, _ = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    send = alice.network
+    alice.network = lambda phone, data: send(
+        phone, data.replace(b"From: <", b'From: "</name>&\\"\xef\xbf\xbf\xc3\xa4" <')
+    )
+    alice.dial("bob"), office.wait(1)
+    assert office.recorders[0].metadata.findtext(".//{*}name") == '</name>&"\ufffdä'

@@ -1,0 +1,65 @@
+"""The manual's example in the test kit, and the mistakes that a policy can make."""
+
+import pytest
+
+from loadtests.reliability.ledger.setup import read_code_blocks
+from proxy.sip.sdp import extract_sdp
+from tests.support.features.fake_media_relay import sdp
+from workers.policy_kit import PolicyKit
+from workers.settings.file import load_config
+from workers.settings.policy_script import load_policy
+from workers.settings.script_lint import script_config_warnings
+
+SETTINGS = '[node]\ndomains = ["example.com"]\n[listen]\nudp = ["192.0.2.100:5060"]\n[routing]\nscript = "routing.py"\n'
+SDP_TYPE = {"Content-Type": "application/sdp"}
+POLICY = read_code_blocks("python", "recording.md")[0].replace("await request.authorize()", "request.from_uri")
+POLICY = POLICY.replace("user.domain", "user.host")
+PAUSE_ON_INFO = """
+@sipherd.on_in_dialog("INFO")
+async def pause(request):
+    request.reply(200 if await request.dialog.pause_recording() else 503)
+"""
+
+
+def write_files(directory, policy):
+    (directory / "routing.py").write_text(policy)
+    (directory / "sipherd.toml").write_text(SETTINGS + read_code_blocks("toml", "recording.md")[0])
+    return directory / "sipherd.toml"
+
+
+def dial(kit):
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    return kit.request("INVITE", "sip:bob@example.com", headers=SDP_TYPE, body=sdp(4000))[-1]
+
+
+def test_example_records_and_the_policy_can_pause(tmp_path):
+    kit = PolicyKit(settings=write_files(tmp_path, POLICY + PAUSE_ON_INFO))
+    answer = kit.answer(dial(kit), 200, headers=SDP_TYPE, body=sdp(5000))[0]
+    (invite,) = kit.advance(0.1)
+    assert (invite.destination, invite.header("X-Customer")) == ("192.0.2.30:5060", "example.com")
+    kit.answer(invite, 200, headers=SDP_TYPE, body=extract_sdp(invite.message).replace(b"sendonly", b"recvonly"))
+    kit.advance(0.1)
+    reinvite, response = kit.follow_up(answer, "INFO") + kit.advance(0.2)
+    assert (reinvite.body.count(b"a=inactive"), response.line) == (2, "200 OK")
+    assert (kit.count("sipherd:recording_pauses"), kit.log) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('"recorders"', '"tapes"', "tapes"),
+        ('"X-Customer"', '"Contact"', "cannot be set"),
+        ("user.host", '"a\\r\\nb: c"', "line"),
+        ("headers=", 'profile="dtls", headers=', "rtp or srtp"),
+    ],
+)
+def test_invalid_argument_is_named(tmp_path, old, new, message):
+    kit = PolicyKit(settings=write_files(tmp_path, POLICY.replace(old, new)))
+    assert dial(kit).line.startswith("500")
+    assert message in kit.log[0]
+
+
+def test_check_warns_of_missing_anchoring(tmp_path):
+    file, script = write_files(tmp_path, POLICY.replace("request.anchor_media()", "pass")), tmp_path / "routing.py"
+    warnings = script_config_warnings(load_policy(script), script, load_config(file))
+    assert "record_to() without anchor_media(): no call is recorded" in warnings
