@@ -36,6 +36,7 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
         f"0-{sized(9, full=19)}",
         f"20-{sized(49, full=99)} --short",
         f"0-{sized(5, full=49)} --short --faults=pause,restart",
+        f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",
         f"0-{sized(5, full=99)} --faults=links {sized('--short', full='')}",
     ],
 )
