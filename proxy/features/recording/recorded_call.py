@@ -13,6 +13,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
+from proxy.features.media.move_state import MoveState, load_move
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.recording.metadata import Participant, build_metadata_part
 from proxy.features.recording.sdp import list_keys
@@ -62,12 +63,13 @@ class RecordedCall:
     def is_changing(self) -> bool:
         """True while an offer, a move or a transfer is pending."""
         is_offer_pending = bool(self.session.sdp_by_tag) and not self.session.answerer_tag
-        return is_offer_pending or self.is_moving or any(call.transfer_state for call in self.calls)
+        return is_offer_pending or bool(self.session.previous_relay) or any(call.transfer_state for call in self.calls)
 
     @property
     def is_moving(self) -> bool:
         """True while the parties may be on either of two sessions."""
-        return bool(self.session.previous_relay)
+        move = load_move(self.call)
+        return bool(self.session.previous_relay) and (move is None or move.state != MoveState.BOTH_MOVED)
 
     @property
     def is_paused(self) -> bool:

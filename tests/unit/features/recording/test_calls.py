@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from proxy.features.media.anchoring import load_media_session
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.office import MOVE_REASONS
 
@@ -151,6 +152,19 @@ def test_recording_follows_the_media_to_another_relay(office, reason):
     (summary,) = office.finish(calls[0])
     assert summary["recorders"] == ["first"]
     assert summary["seconds_unrecorded"] < 3
+
+
+def test_recording_does_not_wait_until_a_move_by_command_is_final(office):
+    calls = office.connect()
+    office.wait(5), office.assert_recorded(*calls)
+    old_sdp = calls[1].remote
+    office.start_move("command")
+    while calls[1].remote == old_sdp:
+        office.run(0.01)
+    office.assert_recorded(*calls)
+    assert any(load_media_session(call).previous_relay for call in office.dialogs())
+    office.wait(3), office.assert_recorded(*calls)
+    office.finish(calls[0])
 
 
 def test_worker_may_crash_before_any_message(office):
