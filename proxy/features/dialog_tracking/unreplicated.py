@@ -96,7 +96,7 @@ class UnreplicatedDialogFilter(Feature):
             self.cancelled_calls.add(call, now)
             return False
         if message.cseq_method == "INVITE" and message.status < 300:
-            is_dropped = not has_record and _has_sdp_of_anchored_call(message)
+            is_dropped = not has_record and has_sdp_of_anchored_call(message)
         elif message.cseq_method == "INVITE":
             may_wait = not (source.transport or self.dialog_store.rules.is_anycast_cluster)
             is_handled = not self.cancelled_calls.contains(call, now)
@@ -112,7 +112,8 @@ class UnreplicatedDialogFilter(Feature):
         return is_dropped
 
 
-def _has_sdp_of_anchored_call(response: Message) -> bool:
+def has_sdp_of_anchored_call(response: Message) -> bool:
+    """Return True if a response has a body, and its Record-Route says that the call is anchored."""
     routes = response.values(RECORD_ROUTE)
     return response.body_end > response.body_start and any(MEDIA_RELAY_ROUTE_PARAM in route for route in routes)
 

@@ -10,12 +10,15 @@ from functools import partial
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.unreplicated import has_sdp_of_anchored_call
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
 from proxy.features.media.receiving_leg import CallLegs, produce_sdp
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
+from proxy.sip.placeholder_sdp import build_hold_sdp
+from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 
 
 def rewrite_sdp_for_stateless_forwarding(
@@ -31,6 +34,10 @@ def rewrite_sdp_for_stateless_forwarding(
     if message.body_start == message.body_end and (message.method == "ACK" or MediaAnchor not in worker.features):
         return False
     dialog = _find_message_dialog(worker, message)
+    if dialog is None and _answers_forgotten_anchored_call(worker, message):
+        inactive = build_hold_sdp(extract_sdp(message), worker.server_identity.advertised_addresses[0])
+        callback(copy_message_with_sdp(message, inactive))  # it must not show the callee's address
+        return True
     legs = None if dialog is None else find_call_legs(worker, dialog)
     if legs is None:
         return False
@@ -44,6 +51,14 @@ def rewrite_sdp_for_stateless_forwarding(
         partial(_deliver_rewritten_message, message, callback),
     )
     return True
+
+
+def _answers_forgotten_anchored_call(worker: WorkerContext, message: Message) -> bool:
+    """Return True for a 2xx of an anchored call without a record. With anycast, that record may be on its way."""
+    tracker = worker.dialog_tracker
+    if tracker is None or tracker.store.rules.is_anycast_cluster or not 200 <= message.status < 300:
+        return False
+    return has_sdp_of_anchored_call(message)
 
 
 def find_call_legs(worker: WorkerContext, dialog: Dialog) -> CallLegs | None:

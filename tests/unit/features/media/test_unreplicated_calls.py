@@ -13,7 +13,7 @@ from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.move_state import NODE_FAILOVER
 from proxy.features.media_moves.relay_choice import cause_to_move
-from proxy.shm.shared_cluster_state import PEERS_RESYNC_PENDING, SharedClusterState
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.features.fake_media_relay import MediaProxy, port_in, sdp
 from tests.support.features.media_call import Call
 
@@ -64,6 +64,18 @@ def test_sdp_of_an_unknown_call_is_held_back_only_if_it_is_anchored(
     tracker.store.commit_record(dialog.key, 0, dialog.encoded_record)
     call.reply(call.bob, status, "INVITE", sdp(5000)), proxy.wait(0)
     assert port_in(call.alice.received[-1]) == late_port
+
+
+@pytest.mark.parametrize(("offered_port", "is_anchored"), [(4000, True), (6000, False)])
+def test_late_answer_of_a_forgotten_call_shows_no_address_if_it_was_anchored(tmp_path, offered_port, is_anchored):
+    call = Call(proxy := MediaProxy(tmp_path, policy), sdp(offered_port))
+    tracker = join_cluster(proxy)
+    call.send_invite()
+    dialog = find_dialog(tracker, call)
+    tracker.store.remove_record(dialog.key, dialog.cas_token)
+    join_cluster(proxy), proxy.world.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == (9 if is_anchored else 5000)
+    assert (b"10.0.0.1" in call.alice.received[-1].body) != is_anchored
 
 
 @pytest.mark.parametrize("transferor", ["alice", "bob"])
