@@ -151,7 +151,7 @@ def test_session_that_a_peer_has_recreated_is_not_mistaken_for_the_leftover(tmp_
 
 
 @pytest.mark.parametrize("is_anchored", [True, False])
-@pytest.mark.parametrize("is_released", [False])
+@pytest.mark.parametrize("is_released", [True, False])
 @pytest.mark.parametrize("method", ["INVITE", "UPDATE"])
 def test_answer_after_the_bye_shows_no_address_of_an_anchored_call(tmp_path, is_anchored, is_released, method):
     call = Call(proxy := MediaProxy(tmp_path, policy), sdp(4000 if is_anchored else 6000))
