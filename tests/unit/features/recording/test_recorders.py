@@ -2,6 +2,7 @@
 
 import pytest
 
+from proxy.dialog.ended_call import build_call_history_entry
 from tests.support.media.endpoint import SDP_TYPE
 
 one_recorder = pytest.mark.parametrize("office", [{"recorder_count": 1}], indirect=True, ids=["one"])
@@ -41,6 +42,8 @@ def test_next_recorder_continues_the_session(office, fault, longest_gap):
     (summary,) = office.finish(calls[0])
     assert summary["recorders"] == ["first", "second"]
     assert summary["seconds_unrecorded"] <= longest_gap
+    entries = [build_call_history_entry(call.record()) for call in office.ended_calls.values()]
+    assert sum(b"recorded by first and second" in entry.details for entry in entries) == 1
     assert office.world.count("sipherd:ms_unrecorded") == summary["seconds_unrecorded"] * 1_000
     assert [office.world.count(f"sipherd:{name}") for name in ("recorder_sessions", "recorder_failures")] == [2, 1]
 
