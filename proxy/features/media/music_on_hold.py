@@ -19,12 +19,20 @@ def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Start music on hold for the party with `tag`, if music is configured."""
     session = load_media_session(dialog)
     # rtpengine 12.5 reports an error for a party that does not want to receive
-    if media.music_on_hold_path and session.relay_name and not parse_sdp(session.sdp_from(tag)).is_hold:
+    if media.music_on_hold_path and session.relay_name and _wants_audio(session.sdp_from(tag)):
         command = _playback_command(dialog, tag, "play media")
         command |= {"file": media.music_on_hold_path, "repeat-times": _MUSIC_REPEAT_COUNT}
         media.relay_client.send_command(
             session.relay_name, command, partial(on_play_response, media, session.relay_name), True
         )
+
+
+def _wants_audio(sdp: bytes) -> bool:
+    """Return False for a hold. With ICE, a null address only means that there is no candidate yet (RFC 8840 §4.1.1)."""
+    description = parse_sdp(sdp)
+    if b"a=ice-ufrag:" in sdp:
+        return any(each.kind == "audio" and "recv" in each.direction for each in description.streams)
+    return not description.is_hold
 
 
 def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:

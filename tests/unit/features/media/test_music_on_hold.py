@@ -60,12 +60,15 @@ def test_music_stops_when_call_is_retrieved(tmp_path):
     assert commands == [f"play media {tag}", f"stop media {tag}"]
 
 
-def test_caller_parked_by_transfer_hears_music(tmp_path):
+@pytest.mark.parametrize(
+    "answer", [sdp(4000), sdp(9, "c=IN IP4 0.0.0.0\r\na=ice-ufrag:abcd\r\n")], ids=["plain", "ICE"]
+)
+def test_caller_parked_by_transfer_hears_music(tmp_path, answer):
     call = Call(proxy := parking_proxy(tmp_path, "/music.wav")[0])
     call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
     proxy.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
     proxy.wait(0)
-    call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
+    call.reply(call.alice, 200, "INVITE", answer), proxy.wait(0)
     assert [command for command in call.relay.pop_commands() if " media " in command][-1].startswith("play ")
 
 
