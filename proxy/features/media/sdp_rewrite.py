@@ -430,7 +430,10 @@ class PendingSdpRewrite:
             and (session.previous_relay or self.dialog.media_move)
             and self._completes_move(session)
         ):
+            was_moving = self.dialog.media_move != b""
             self.media_anchor.complete_move(self.dialog, "")
+            if was_moving:
+                self.media_anchor.on_moved_by_parties(self.dialog)
         return True
 
     def _completes_move(self, session: MediaSession) -> bool:

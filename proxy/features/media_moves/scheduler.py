@@ -7,11 +7,15 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final, NamedTuple
 
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.nat import host_of
 from proxy.dialog.view import DialogView
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.move_state import MediaMove
+from proxy.features.media_moves.audio_check import AudioCheck
 from proxy.features.media_moves.conversation import Conversation, leading_key
 from proxy.features.media_moves.move import MoveRun
+from proxy.features.uac.leg import Legs
 from proxy.limits.counters import MEDIA_CHECKS_POSTPONED
 from proxy.transaction.timers import TimerOwner
 
@@ -59,6 +63,16 @@ class MoveScheduler(TimerOwner):
         self._next_commanded_turn = 0.0
         self._failure_count = 0
         self._is_timer_running = False
+        media.on_moved_by_parties = self._check_audio
+
+    def _check_audio(self, call: Dialog) -> None:
+        """Check a move that a party's offer has completed.
+
+        A failed node may have forwarded that offer already. Its receiver then takes ours for a retransmission.
+        """
+        conversation = Conversation(self._worker.features[Legs].tracker, call)
+        if leading_key(call) == call.key and conversation.is_established and conversation.sessions:
+            AudioCheck(self.media, conversation, MediaMove())
 
     def on_check_request(self, message: bytes) -> None:
         """Check a conversation's relays, and move it if necessary."""

@@ -108,6 +108,22 @@ def test_moved_call_is_checked_for_audio(office, habit, invites, silent):
     assert (b"no audio from the callee" in build_call_history_entry(ended.record()).details) == bool(silent)
 
 
+@pytest.mark.parametrize(("has_seen_offer", "invites"), [(True, 2), (False, 3)])
+def test_call_that_a_party_has_moved_is_checked_for_audio(office, has_seen_offer, invites):
+    """After a failover, the callee may take the forwarded re-INVITE for a retransmission, and ignore its new port."""
+    alice, bob = connect(office, kinds=("rtp", "rtp"))
+    office.unreachable_relays.add(load_media_session(*office.dialogs()).relay_name)
+    office.expected_warnings |= {"media relay is down", "media relay is up again"}
+    alice.hold(False), office.wait(1)
+    for _ in range(7):
+        send_rtp(alice)
+        if has_seen_offer or count_invites(bob) == 3:
+            send_rtp(bob)
+        office.wait(1)
+    assert count_invites(bob) == invites
+    assert "no_audio_from" not in finish(office, alice)["media"]["moves"][0]
+
+
 @each_reason
 @each_party
 def test_held_call_stays_on_hold(office, reason, party):
