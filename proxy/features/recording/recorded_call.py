@@ -61,9 +61,9 @@ class RecordedCall:
 
     @property
     def is_changing(self) -> bool:
-        """True while an offer, a move or a transfer is pending."""
+        """True while a party's offer or a transfer is pending. A move reports each of its steps by itself."""
         is_offer_pending = bool(self.session.sdp_by_tag) and not self.session.answerer_tag
-        return is_offer_pending or bool(self.session.previous_relay) or any(call.transfer_state for call in self.calls)
+        return (is_offer_pending and not self.session.previous_relay) or any(call.transfer_state for call in self.calls)
 
     @property
     def is_moving(self) -> bool:

@@ -63,7 +63,9 @@ class RecordingStep:
             is_settled = is_done and recorded.state.phase != RecordingPhase.UNRECORDED
             self._settled_inputs = inputs if is_settled else None
             delay_ms = delay_ms if is_done else min(delay_ms, _RETRY_MS)
-        return min(delay_ms, _CHANGE_POLL_MS) if recorded.is_changing else delay_ms
+        if recorded.is_changing:
+            return min(delay_ms, _CHANGE_POLL_MS)
+        return min(delay_ms, _RETRY_MS) if recorded.session.previous_relay else delay_ms  # a move may be abandoned
 
     def _list_inputs(self, recorded: RecordedCall) -> list[object]:
         calls = [(x.version, x.media_relay_state, x.transfer_state, load_recording(x)) for x in recorded.calls]
