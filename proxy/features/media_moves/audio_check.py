@@ -8,6 +8,7 @@ from typing import Final
 from proxy.dialog.dialog import Dialog
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.move_state import NO_AUDIO_AT_RELAY, MediaMove, put_missing_audio
+from proxy.features.media.rtp_activity import PartyActivity
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.party_audio import Activities, PartyAudio, query_parties
 from proxy.features.media_moves.remedies import Remedy
@@ -29,7 +30,7 @@ class AudioCheck(TimerOwner):
     def __init__(self, media: MediaAnchor, conversation: Conversation, move: MediaMove) -> None:
         self._media, self._worker, self._move = media, media.worker, move
         self._legs, self._key = self._worker.features[Legs], conversation.calls[0].key
-        self._waited_s = 0.0
+        self._waited_s, self._packets = 0.0, [0, 0]  # of each party, in the previous round
         self._tried: set[tuple[int, Callable[[Remedy], None]]] = set()  # by party index
         self._risks = [find_encryption_risk(conversation, party) for party in conversation.parties]
         audios = [PartyAudio(conversation, party) for party in conversation.parties]
@@ -62,9 +63,10 @@ class AudioCheck(TimerOwner):
         silent = {
             index: sent.is_undecryptable
             for index, (sent, audio) in enumerate(zip(activities, audios, strict=True))
-            if sent is not None and (sent.is_undecryptable or not sent.packets)
+            if sent is not None and (sent.is_undecryptable or not sent.packets or self._has_stalled(index, sent, audio))
             if audio.should_send or _only_listens_behind_nat(audio)
         }
+        self._packets = [sent.packets if sent else 0 for sent in activities]
         if not silent or self._waited_s >= _DURATION_S:
             self._report(conversation, audios, silent)
             return
@@ -75,6 +77,11 @@ class AudioCheck(TimerOwner):
                 remedy(Remedy(self._media, self._load_conversation, index, self._wait))
                 return
         self._wait()
+
+    def _has_stalled(self, index: int, sent: PartyActivity, audio: PartyAudio) -> bool:
+        """Return True until more than a first few packets arrive. A party may then latch on to the old relay."""
+        has_continued = 0 < self._packets[index] < sent.packets
+        return audio.should_send and sent.packets < _MIN_PACKETS_AS_PROOF and not has_continued
 
     def _choose_remedy(
         self, audio: PartyAudio, is_undecryptable: bool, does_peer_send: bool

@@ -13,6 +13,7 @@ from proxy.features.media_moves.remedies import Remedy
 from proxy.transaction.timers import TimerOwner
 
 _INTERVAL_S: Final = 0.25
+_MIN_PACKETS: Final = 3  # a party may send one or two before it latches on to the old relay
 _DURATION_S: Final = 0.9
 
 
@@ -51,7 +52,9 @@ class MoveTrial(TimerOwner):
     def _on_new_session(self, conversation: Conversation, activities: Activities) -> None:
         watched = {index: sent for index in self._indexes if (sent := activities[index]) is not None}
         undecryptable = [index for index, sent in watched.items() if sent.is_undecryptable]
-        self._indexes = [index for index, sent in watched.items() if not sent.packets or sent.is_undecryptable]
+        self._indexes = [
+            index for index, sent in watched.items() if sent.packets < _MIN_PACKETS or sent.is_undecryptable
+        ]
         if undecryptable and not self._has_tried_remedy:
             self._has_tried_remedy = True
             Remedy(self._media, self._load, undecryptable[0], self._wait).restart_stream()

@@ -179,6 +179,13 @@ def test_command_returns_to_the_old_relay_only_if_a_party_still_sends_there(offi
     office.assert_connected(*calls)
 
 
+def test_party_that_latches_after_its_first_packets_gets_the_offer_again(office):
+    party, _ = office.connect()
+    office.stops_at[NEW, tag_of(party)] = office.now + 0.15
+    office.start_move("restart"), office.wait(7)
+    assert (len(list_offers(party)), office.list_moves()[0]["no_audio_from"]) == (2, ["caller"])
+
+
 # -- NAT ------------------------------------------------------------------------------------------
 
 
