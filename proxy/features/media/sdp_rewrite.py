@@ -112,6 +112,8 @@ def _sdp_without_session(media: MediaAnchor, dialog: Dialog, message: Message, s
         return SDP_TO_REMOVE
     if not is_media_anchored(dialog) and dialog.media_relay_state != RELEASED_SESSION:
         return b""
+    if message.is_request and not message.to_tag and _has_hung_up(dialog):
+        return SDP_TO_REMOVE  # an INVITE that is repeated after a crash must not look like another offer
     inactive = build_hold_sdp(sdp, media.worker.server_identity.advertised_addresses[0])
     return SDP_TO_REMOVE if inactive == sdp else inactive
 
