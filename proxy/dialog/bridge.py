@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import Field, dataclass, fields
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -56,12 +56,17 @@ class SerializableDialogData:
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
+        return cls(**cls._decode_values(data))
+
+    @classmethod
+    @lru_cache(maxsize=256)  # one step of a call reads the same state many times
+    def _decode_values(cls, data: bytes) -> dict[str, Any]:
         field_by_name = cls._stored_fields()
         values: dict[str, Any] = {}
         for key, value in decode_pairs(data):
             if field := field_by_name.get(key):
                 values[field.name] = value if field.type == "bytes" else int(value)
-        return cls(**values)
+        return values
 
 
 @dataclass(slots=True)

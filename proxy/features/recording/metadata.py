@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote_from_bytes
 from uuid import NAMESPACE_URL, uuid5
@@ -33,7 +33,8 @@ def derive_id(*parts: bytes) -> bytes:
     return b64encode(uuid5(NAMESPACE_URL, b" ".join(parts).decode("latin-1")).bytes)
 
 
-def build_metadata_part(session_id: bytes, call_id: bytes, start_ms: int, participants: Sequence[Participant]) -> bytes:
+@lru_cache(maxsize=256)  # each step compares it with what the recorder has
+def build_metadata_part(session_id: bytes, call_id: bytes, start_ms: int, *participants: Participant) -> bytes:
     """Return the metadata with its MIME headers. The participants are in the order of their streams' labels."""
     session = session_id.decode()
     ids = [derive_id(session_id, each.key).decode() for each in participants]

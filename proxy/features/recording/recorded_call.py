@@ -125,8 +125,8 @@ class RecordedCall:
 
     def build_metadata(self) -> bytes:
         """Return the body part that describes the call and its current parties."""
-        participants = [_describe(party) for party in self.parties]
-        return build_metadata_part(self.state.session_id, self.call.call_id, self.call.answered_ms, participants)
+        participants = map(_describe, self.parties)
+        return build_metadata_part(self.state.session_id, self.call.call_id, self.call.answered_ms, *participants)
 
 
 def _find_callee(call: Dialog, preferred_tag: bytes) -> Party | None:

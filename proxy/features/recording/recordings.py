@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
@@ -13,8 +14,10 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_RECORDED, FLAG_RECORDER_LEG
+from proxy.dialog.recording import load_recording
 from proxy.dialog.states import EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.recording.messages import STEP_DUE_IPC_TYPE, decode_step_request, encode_step_request
 from proxy.features.recording.recorded_call import list_conversation
 from proxy.features.recording.recorder_requests import respond_to_recorder
@@ -26,6 +29,8 @@ from proxy.features.uac.leg import Legs
 # Each duration gets a timer queue that the event loop scans for ever, so a step may be repeated before it is due.
 _DELAYS_MS: Final = (4_000, 1_000, 100, 0)
 _MIN_DELAY_MS: Final = 100
+_BACKLOG_TICK_S: Final = 0.01
+_BACKLOG_STEPS_PER_TICK: Final = 8
 
 
 class _Runner:
@@ -33,7 +38,7 @@ class _Runner:
 
     def __init__(self, recordings: Recordings, key: bytes) -> None:
         self._recordings, self._worker, self._key = recordings, recordings.worker, key
-        self._step = RecordingStep(recordings.legs, key, partial(recordings.schedule, key))
+        self.step = RecordingStep(recordings.legs, key, partial(recordings.schedule, key))
         self._coroutine: Coroutine[Any, None, int] | None = None
         self._is_requested = False
         self._timer_id, self._due_at = 0, float("inf")
@@ -49,8 +54,8 @@ class _Runner:
     def _start(self, timer_id: int) -> None:
         if timer_id == self._timer_id:
             self._due_at, self._is_requested = float("inf"), self._coroutine is not None
-            if self._coroutine is None:
-                self._coroutine = self._step.run()
+            if self._coroutine is None and not self._recordings.postpone_for_moves(self._key):
+                self._coroutine = self.step.run()
                 self.resume(None)
 
     def resume(self, operation: AsyncOperation | None) -> None:
@@ -80,6 +85,7 @@ class Recordings(CallObserver):
     def __init__(self, worker: WorkerContext) -> None:
         self.worker, self.legs = worker, worker.features[Legs]
         self.runners: dict[bytes, _Runner] = {}  # at most one per record of the dialog table
+        self._postponed: dict[bytes, None] = {}  # keys of runners, oldest first
 
     def follow_forwarded_requests(self) -> None:
         """Subscribe to the hooks on the message path, which a worker without recordings does without."""
@@ -92,6 +98,33 @@ class Recordings(CallObserver):
             self.follow_forwarded_requests()
             self.runners[key] = _Runner(self, key)
         self.runners[key].schedule(delay_ms)
+
+    def postpone_for_moves(self, key: bytes) -> bool:
+        """Return True if a call's step must wait, because restoring the parties' own audio comes first.
+
+        A step that may have to stop the audio never waits.
+        """
+        media = self.worker.features.get(MediaAnchor)
+        call = self.legs.client.load_owned_dialog(key) if media is not None and media.has_move_backlog() else None
+        state = load_recording(call) if call is not None and call.is_live and not call.has_bridge_state() else None
+        if state is None or state.wants_pause:
+            return False
+        if not self._postponed:
+            self._resume_postponed_later()
+        self._postponed[key] = None
+        return True
+
+    def _resume_postponed_later(self) -> None:
+        callback = OneShotCallback(self._resume_postponed)
+        self.worker.transaction_layer.timers.start(self.worker.now, _BACKLOG_TICK_S, callback, 0)
+
+    def _resume_postponed(self) -> None:
+        count = 0 if self.worker.features[MediaAnchor].has_move_backlog() else _BACKLOG_STEPS_PER_TICK
+        for key in [*islice(self._postponed, count)]:
+            del self._postponed[key]
+            self.schedule(key)
+        if self._postponed:
+            self._resume_postponed_later()
 
     def on_step_request(self, message: bytes) -> None:
         """Handle a message of `encode_step_request`."""
@@ -106,7 +139,13 @@ class Recordings(CallObserver):
                 if hand_over is None or not hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", message):
                     self.schedule(each.key)
 
-    on_media_moved = on_call_taken_over = on_media_changing
+    on_call_taken_over = on_media_changing
+
+    def on_media_moved(self, call: Dialog) -> None:
+        """Note the start of the gap, because the step may have to wait for other calls' moves."""
+        self.on_media_changing(call)
+        if (runner := self.runners.get(call.key)) is not None:
+            runner.step.moved_at_ms = self.worker.wall_ms
 
     def on_call_ended(self, call: Dialog, reason: EndReason) -> None:
         """Close the accounts of a call's recording, unless that has been done."""

@@ -40,6 +40,7 @@ class RecordingStep:
         self._settled_inputs: list[object] | None = None  # of the last step that left nothing to do
         self._relay_failures = 0
         self._has_warned = False
+        self.moved_at_ms = 0  # when the parties left the subscribed session, if no step has seen that yet
 
     def _load(self) -> RecordedCall | None:
         call = self._legs.client.load_owned_dialog(self._key)
@@ -73,7 +74,7 @@ class RecordingStep:
 
     async def _synchronize(self) -> bool:
         """End the subscriptions that must not stay, and make those that are missing. Return False after a failure."""
-        recorded = self._load()
+        recorded, moved_at_ms, self.moved_at_ms = self._load(), self.moved_at_ms, 0
         if recorded is not None and self._must_unsubscribe(recorded):
             if not await self._unsubscribe(recorded):
                 return False
@@ -89,7 +90,7 @@ class RecordingStep:
                 self._recorder.agree_on(call, state, sdp.as_inactive(session.own_sdp), recorded.build_metadata())
             return self._enter_phase(call, RecordingPhase.PAUSED)
         if state.phase != RecordingPhase.RECORDING or not state.source_tags:
-            self._enter_phase(call, RecordingPhase.UNRECORDED)
+            self._enter_phase(call, RecordingPhase.UNRECORDED, moved_at_ms)
         if not recorded.session.relay_name and not self._has_warned:
             self._has_warned = True
             self._worker.log.warning("cannot record a call without anchor_media()", call_id=call.call_id)
@@ -188,7 +189,7 @@ class RecordingStep:
 
     # -- the record -------------------------------------------------------------------------------
 
-    def _enter_phase(self, call: Dialog, phase: RecordingPhase) -> bool:
+    def _enter_phase(self, call: Dialog, phase: RecordingPhase, at_ms: int = 0) -> bool:
         """Store a change of the phase, and count what the former one has cost. Return False if the write has failed."""
         call.reload()
         before = load_recording(call)
@@ -196,7 +197,7 @@ class RecordingStep:
             return True
 
         def assign(state: RecordingState) -> None:
-            state.enter_phase(phase, call, call.ended_ms or self._worker.wall_ms)
+            state.enter_phase(phase, call, at_ms or call.ended_ms or self._worker.wall_ms)
             state.counted_unrecorded_ms = state.total_unrecorded_ms(call)
 
         if not update_recording(call, assign) or (after := load_recording(call)) is None:

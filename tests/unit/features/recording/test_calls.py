@@ -7,7 +7,7 @@ from base64 import b64decode
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.office import MOVE_REASONS
 
@@ -166,6 +166,21 @@ def test_recording_follows_the_media_to_another_relay(office, reason):
     (summary,) = office.finish(calls[0])
     assert summary["recorders"] == ["first"]
     assert summary["seconds_unrecorded"] < 3
+
+
+def test_other_calls_get_their_audio_back_first_but_a_pause_does_not_wait(office):
+    calls, media = office.connect(), office.world.worker.features[MediaAnchor]
+    office.wait(5), office.assert_recorded(*calls)
+    media.has_move_backlog = lambda: True
+    office.start_move("restart"), office.wait(4)
+    assert len(office.recorders[0].invites) == 1
+    media.has_move_backlog = lambda: False
+    office.assert_recorded(*calls)
+    media.has_move_backlog = lambda: True
+    office.set_paused(calls[0], True)
+    office.assert_unrecorded(*calls)
+    (summary,) = office.finish(calls[0])
+    assert 3.5 < summary["seconds_unrecorded"] < 5
 
 
 def test_recording_does_not_wait_until_a_move_by_command_is_final(office):
