@@ -270,7 +270,9 @@ class NodeBenchmark(WorkerBenchmark):
             cookie, _, command = datagram.partition(b" ")
             fields = bencode_loads(command)
             sdp = fields.get(b"sdp", b"").replace(b"127.0.0.1", b"127.0.0.9")
-            response = {"result": "ok", "sdp": sdp} if sdp else _relay_statistics(fields[b"from-tag"].decode())
+            response = {"result": "ok", "sdp": sdp} if sdp else {"result": "pong"}
+            if not sdp and fields[b"command"] != b"ping":
+                response = _relay_statistics(fields.get(b"from-tag", b"").decode())
             self.relay.sendto(cookie + b" " + bencode_dumps(response), sender)
             has_responded = True
         return has_responded

@@ -61,7 +61,9 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
                 assert rtp.to[0] == relay.host
             assert wait_until(lambda: {"url": f"udp:{relay.address}", "calls": 1, "moving": 0} in list_calls(), 20)
             assert wait_until(lambda: listener.next_type() < 0, 20, 0)
-            assert wait_until(lambda: speaker.send_rtp() or listener.next_type() == 8, 20, 0)
+            for _ in range(10):  # a party that stops after its first packets would get the offer again
+                listener.send_rtp()
+                assert wait_until(lambda: speaker.send_rtp() or listener.next_type() == 8, 20, 0)
 
         list_calls = partial(server.ctl, "rtpengine_calls")
         assert server.ctl("rtpengine_move", url=f"udp:{first.address}")["moving"] == 1

@@ -231,7 +231,8 @@ class PairEvents:
         for command in ("remove", "purge"):
             machine.run(f"apt-get {command} -y sipherd && systemctl restart rtpengine-daemon")
         leftovers = machine.run("find /etc /opt /var/lib /var/log -name '*sipherd*' -o -name '*-restart.conf'").split()
-        leftovers = [path for path in leftovers if not path.endswith((".unused", "jail.d/sipherd.conf"))]
+        operators_files = ("/etc/sipherd.unused", "/etc/fail2ban/jail.d/sipherd.conf")  # from the manual's recipes
+        leftovers = [path for path in leftovers if not path.startswith(operators_files)]
         expect(not leftovers, f"the purge has left {leftovers}")
 
     @staticmethod

@@ -43,9 +43,15 @@ class Harness:
         self.context, self.worker_table = context, context.tables.worker_table
         self.worker = UdpWorker(context)
         self.users = 0
+        stack.callback(self._close_relay_sockets)
+
+    def _close_relay_sockets(self) -> None:
+        for sock in self.worker.media_relay_sockets.socket_by_fd.values():
+            sock.close()
 
     def replace_worker(self) -> UdpWorker:
         """Let a new worker serve with the context's current settings and policy, as a reload does."""
+        self._close_relay_sockets()
         self.worker = UdpWorker(self.context)
         self.command(WorkerCommand.SERVE)
         return self.worker

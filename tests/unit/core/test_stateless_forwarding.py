@@ -177,9 +177,10 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     methods = []
     for name in ("late", "late", "carol"):
         response = flow.phones[name].reply(status, "INVITE")
-        for looped in flow.world.deliver(response, flow.phones[name].at):
-            methods += [datagram.line[:3] for datagram in flow.world.deliver(looped.data, looped.to)]
-    assert methods == ["ACK", "BYE", "ACK"] * (status == 200)
+        for sent in flow.world.deliver(response, flow.phones[name].at):
+            is_looped = sent.to != flow.phones[name].at
+            methods += [each.line[:3] for each in (flow.world.deliver(sent.data, sent.to) if is_looped else [sent])]
+    assert methods == ["ACK", "BYE", "ACK", "ACK"] * (status == 200)
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
 
 

@@ -16,7 +16,7 @@ def talk(agent, lost):
     reception = Reception()
     for second in sorted({*range(1, 21)} - {*lost}):
         reception.on_packet(second, 7, (0xFFF5 + second) & 0xFFFF)
-    audio = SimpleNamespace(reception=reception)
+    audio = SimpleNamespace(reception=reception, is_muted=False)
     return Leg(agent, "", "", "", "", 0, invite_final_status=200, first_acked_at=1, ended_at=20, audio=audio)
 
 

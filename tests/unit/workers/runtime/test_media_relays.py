@@ -34,10 +34,15 @@ def config(config: Config) -> Config:
     return config.model_copy(update={"media": media})
 
 
-def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
+@pytest.fixture
+def sockets():
+    return SimpleNamespace(send=lambda *_: None, connected_host=lambda _: "")
+
+
+def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path, sockets):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
-    follower = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda *_: None))
+    follower = MediaRelayListUpdater(context, worker, sockets)
     follower.configure_media_relays(build_media_relay_sets(context.config.media, {}), "")
     media = worker.features.get(MediaAnchor)
     assert isinstance(media, MediaAnchor)

@@ -83,7 +83,7 @@ from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
-from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
+from workers.udp.media import MediaRelayListUpdater
 from workers.udp.neighbours import (
     MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
     MAX_DATAGRAM_BATCH_TO_START_HELPING,
@@ -172,7 +172,7 @@ def test_worker_applies_gateways_but_publishes_only_a_committed_revision(context
     context.pin_revision(ConfigRevision(config, b""))
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
-    relay_updater = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda fd: None))
+    relay_updater = MediaRelayListUpdater(context, worker, SimpleNamespace(send=lambda *_: None))
     follower = GatewayConfigUpdater(context, worker, relay_updater)
     gateways = worker.features.get(Gateways)
     assert [*gateways.index_by_source_address.addresses_by_gateway_name()] == ["teams"], (
@@ -895,7 +895,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
     sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
     with worker_with_settings(context, tmp_path / "own", **sections) as harness:
         worker = harness.worker.worker_context
-        read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
+        read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["127.0.0.7:2223"]}
         route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
@@ -910,8 +910,8 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
             )
         context.config = config
         assert [*worker.features[Gateways].index_by_source_address.addresses_by_gateway_name()] == ["a"]
-        assert [*worker.features[MediaAnchor].relay_client.relays_by_name] == ["192.0.2.7:2223"]
-        worker.features[MediaAnchor].relays_with_playback_error.add("192.0.2.7:2223")
+        assert [*worker.features[MediaAnchor].relay_client.relays_by_name] == ["127.0.0.7:2223"]
+        worker.features[MediaAnchor].relays_with_playback_error.add("127.0.0.7:2223")
         harness.worker.gateways.tick()
         assert worker.features[MediaAnchor].relays_with_playback_error, (
             "kept, so that the error is not logged every second"
@@ -932,10 +932,10 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(context, 
 
 
 def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
-    media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
+    media = {"rtpengine": ["127.0.0.7", "127.0.0.8", "3 == 127.0.0.7"]}
     with worker_with_settings(context, tmp_path / "own", dialog={"enabled": True}, media=media) as harness:
         worker = harness.worker.worker_context
-        assert CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
+        assert CommandRegistry(context).call("rtpengine_enable", ["127.0.0.7:2223", "0", "0"]) == "OK"
         harness.worker.loop.run_timers(worker.now + 1.0)
         used = {
             n: [e.name for e in gateway_set.members]
@@ -948,7 +948,7 @@ def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
             set_relay_enabled(0, entry, False, states, worker.wall_ms)
             harness.worker.media_relay_updater.tick()
             off.append(table.is_disabled(table.find_row(entry.name.encode())))
-    assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
+    assert used == {0: ["127.0.0.8:2223"], 3: ["127.0.0.7:2223"]}
     assert off == [False, True], "the state of a relay that is in no set is cleared"
 
 
