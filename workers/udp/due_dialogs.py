@@ -47,7 +47,8 @@ class DueDialogs(TimerOwner):
 
     def add_routine(self, encoded_keys: bytes) -> None:
         """Queue dialogs that may wait for up to a second."""
-        self._routine.update(dict.fromkeys(decode_keys(encoded_keys)))
+        for key in decode_keys(encoded_keys):
+            self._routine[key] = None
         self._remaining_bursts = _BURSTS_PER_SWEEP
         if not self._has_timer:
             self._release_burst(self._loop.worker.now)
@@ -69,10 +70,12 @@ class DueDialogs(TimerOwner):
         self._loop.background_steps[self] = self._run_slice
 
     def _run_slice(self) -> bool:
-        keys = [self._urgent.popitem(last=False)[0] for _ in range(min(len(self._urgent), self._slice_size))]
-        routine_count = min(self._released_count, self._slice_size - len(keys))
-        keys += [self._routine.popitem(last=False)[0] for _ in range(routine_count)]
-        self._released_count -= routine_count
+        keys: list[bytes] = []
+        while self._urgent and len(keys) < self._slice_size:
+            keys.append(self._urgent.popitem(False)[0])
+        while self._released_count and len(keys) < self._slice_size:
+            keys.append(self._routine.popitem(False)[0])
+            self._released_count -= 1
         self._table.prefetch(keys)
         for key in keys:
             try:

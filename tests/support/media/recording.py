@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import select
 import socket
 import struct
 import time
@@ -26,6 +25,7 @@ from tests.support.calls.world import address
 from tests.support.media.endpoint import SDP_TYPE, Session
 from tests.support.media.offer_answer import OfferAnswerChecker, streams_of
 from tests.support.media.office import Office
+from tests.support.workers.child_fixtures import is_readable
 from workers.testing.fake_gateways import FakeGateways
 
 _TIMEOUT_S = 5
@@ -33,8 +33,9 @@ _sequence = count(1)
 
 
 def _drain(sockets: list[socket.socket]) -> None:
-    while readable := select.select(sockets, [], [], 0)[0]:
-        readable[0].recv(2_048)
+    for sock in sockets:
+        while is_readable(sock):
+            sock.recv(2_048)
 
 
 class Recorder:
@@ -165,7 +166,7 @@ class RecordingOffice(Office):
             number = next(_sequence)
             header = struct.pack("!BBHI4s", 0x80, int(call.codecs[0]), number & 0xFFFF, number * 160, ssrc)
             self._socket(call).sendto(header + b"\x2a" * 160, (remote.address, remote.port))
-            while select.select([listener], [], [], 0.02)[0]:
+            while is_readable(listener, 20):
                 if (packet := listener.recv(2_048))[1] & 0x7F < 64:  # not RTCP
                     return packet
         raise AssertionError(f"{call.endpoint.user} is not heard")
@@ -189,7 +190,7 @@ class RecordingOffice(Office):
         _drain(tracks)
         for speaker, listener in [(one, other), (other, one)] * 3:
             self._speak_until_heard(speaker, self._socket(listener))
-        assert not select.select(tracks, [], [], 0)[0]
+        assert not any(map(is_readable, tracks))
 
     def finish(self, call: Session) -> list[dict]:
         """Hang up, check that the relay and the recorders are freed, and return `siprec` of each CDR that has it."""

@@ -51,7 +51,7 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
 FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
     "call": (36_620, 27_220, 1_339, 19, 17, 19, 47),
-    "ping": (6_350, 3_800, 214, 2, 2, 4, 4),
+    "ping": (4_380, 2_700, 76, 2, 2, 4, 4),
     "keepalive": (3_590, 2_680, 88, 0, 0, 3, 4),
 }
 

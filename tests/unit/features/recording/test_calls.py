@@ -1,7 +1,6 @@
 """The recording follows whatever happens to the call: each party stays on its own track, as the metadata says."""
 
 import re
-import select
 from base64 import b64decode
 
 import pytest
@@ -10,6 +9,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.office import MOVE_REASONS
+from tests.support.workers.child_fixtures import is_readable
 
 each_mode = pytest.mark.parametrize("office", [{}, {"is_b2bua": True}], indirect=True, ids=["proxy", "b2bua"])
 
@@ -255,7 +255,7 @@ def test_other_socket_does_not_attract_the_audio(office):
         for stream in office.recorders[0].streams * 5:
             other.sendto(b"\x80\x08" + bytes(170), (stream.address, stream.port))
         office.assert_recorded(*calls)
-    assert not select.select([other], [], [], 0)[0]
+    assert not is_readable(other)
 
 
 def test_names_stay_text_in_the_metadata(office):

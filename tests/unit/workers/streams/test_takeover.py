@@ -1,6 +1,5 @@
 """Which connections are reset after a takeover, at what pace, and that the probes work on a real kernel."""
 
-import select
 import socket
 from collections import Counter
 from contextlib import ExitStack
@@ -22,6 +21,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.address import parse_address, sockaddr_with_transport
 from proxy.versions.hlc import HybridClock
+from tests.support.workers.child_fixtures import is_readable
 from workers.settings.streams import StreamSettings
 from workers.settings.value_types import Endpoint
 from workers.streams.takeover import segments
@@ -56,7 +56,7 @@ def listen(stack, host, port):
 
 def connect(stack, listener):
     phone = stack.enter_context(socket.create_connection(listener.sock.getsockname()[:2], 5))
-    select.select([listener.sock], [], [], 5)
+    is_readable(listener.sock, 5_000)
     return phone, stack.enter_context(listener.sock.accept()[0])
 
 
@@ -77,7 +77,7 @@ def test_probe_resets_only_a_lost_connection(stack, tmp_path, host, method):
     lost_end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
     lost_end.close()
     helper.poll()
-    assert not select.select([lost], [], [], 0)[0]
+    assert not is_readable(lost)
     if method == "ack":
         link.send(link.recv(segments.MAX_MESSAGE_BYTES))
         helper.poll()
@@ -95,7 +95,7 @@ def test_helper_serves_only_the_listeners(stack, tmp_path):
     helper, link = start_helper(stack, listen(stack, "127.0.0.1", 5060), tmp_path)
     connect(stack, listen(stack, "127.0.0.1", 5070))
     helper.poll()
-    assert not select.select([link], [], [], 0)[0]
+    assert not is_readable(link)
     wire = stack.enter_context(socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_TCP))
     valid = segments.Segment(ip_address("127.0.0.1").packed, 5060, ip_address("127.0.0.2").packed, 9, 1, 2)
     requests = [valid._replace(local_port=5070), valid._replace(peer_ip=b"short"), valid]
@@ -174,7 +174,7 @@ def test_only_the_active_nodes_first_process_resets_and_needs_no_helper(stack, t
         tables.cluster_state.is_sharing_tag_active_here.return_value = is_active
         resetter.tick(now, now, is_first)
         is_reset = is_active and is_first and method != "off"
-        assert bool(select.select([phone], [], [], 5 * is_reset)[0]) == is_reset
+        assert is_readable(phone, 5_000 * is_reset) == is_reset
     counts = [tables.process_table.counter_total(each) for each in (TAKEOVER_CONNECTIONS, TAKEOVER_ACK_FALLBACKS)]
     assert counts == {"syn": [1, 0], "ack": [1, 3], "off": [0, 0]}[method]
 
