@@ -15,6 +15,7 @@ from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
+from proxy.features.media_moves.repeated_offers import watch_repeated_offers
 from proxy.features.recording.recordings import RecordingHooks
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
 from proxy.features.uac.resumption import resume_calls_soon
@@ -60,7 +61,7 @@ class RequestRecoveryAfterCrash:
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         if self.cluster_state is not None:
             addresses = _virtual_ips(process_context)
-            self.virtual_ip_watcher = VirtualIpWatcher(proxy_core, self.cluster_state, addresses, self._resume_all)
+            self.virtual_ip_watcher = VirtualIpWatcher(proxy_core, self.cluster_state, addresses, self._on_failover)
         self.orphaned_call_takeover: CallSetupFailover | None = None
         if CallTracker in proxy_core.worker.features:
             proxy_core.worker.features[BridgeManager].resume_transfer_callback = partial(resume_transfer, proxy_core)
@@ -135,6 +136,10 @@ class RequestRecoveryAfterCrash:
     def _take_over_requests(self) -> None:
         if self.orphaned_call_takeover is not None:
             self.orphaned_call_takeover.resend_final_responses()
+        self._resume_all()
+
+    def _on_failover(self) -> None:
+        watch_repeated_offers(self.proxy_core.worker)
         self._resume_all()
 
     def _resume_answered_calls(self, flags: int) -> None:

@@ -19,7 +19,7 @@ cdef class MediaAnchor:
     cdef public str music_on_hold_path
     cdef public bint allows_handover
     cdef public object on_move_requested
-    cdef public object on_moved_by_parties
+    cdef public object check_audio
     cdef public object has_move_backlog
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)

@@ -55,7 +55,7 @@ class MediaAnchor:
         self.relays_with_playback_error: set[str] = set()
         self.allows_handover = False
         self.on_move_requested: Callable[[Dialog], None] = lambda _: None  # set by `features/media_moves`
-        self.on_moved_by_parties: Callable[[Dialog], None] = lambda _: None  # likewise
+        self.check_audio: Callable[[Dialog], None] = lambda _: None  # likewise
         self.has_move_backlog: Callable[[], bool] = bool  # likewise
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:

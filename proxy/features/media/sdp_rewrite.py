@@ -435,7 +435,7 @@ class PendingSdpRewrite:
             was_moving = self.dialog.media_move != b""
             self.media_anchor.complete_move(self.dialog, "")
             if was_moving:
-                self.media_anchor.on_moved_by_parties(self.dialog)
+                self.media_anchor.check_audio(self.dialog)
         return True
 
     def _completes_move(self, session: MediaSession) -> bool:

@@ -63,14 +63,14 @@ class MoveScheduler(TimerOwner):
         self._next_commanded_turn = 0.0
         self._failure_count = 0
         self._is_timer_running = False
-        media.on_moved_by_parties, media.has_move_backlog = self._check_audio, self._has_backlog
+        media.check_audio, media.has_move_backlog = self._check_audio, self._has_backlog
 
     def _has_backlog(self) -> bool:
         """Return True while calls wait for this worker or a relay to check or restore their audio."""
         return bool(self._queue) and self._queue[0][0] < self._worker.now - _TICK_S
 
     def _check_audio(self, call: Dialog) -> None:
-        """Check a move that a party's offer has completed.
+        """Check a call whose offer, initial or of a move, has come from a party.
 
         A failed node may have forwarded that offer already. Its receiver then takes ours for a retransmission.
         """

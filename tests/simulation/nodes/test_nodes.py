@@ -70,6 +70,12 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_call_whose_invite_both_nodes_have_forwarded_gets_audio_and_later_calls_are_left_alone(simulate):
+    report = json.loads(simulate(module="lost_setup").stdout)
+    assert 2 < report["longest_silence_s"] <= 2.5
+    assert report["later_invites"] == [1] * 4
+
+
 @pytest.mark.parametrize(("fault", "violation"), [("standby-deaf", "two nodes act"), ("active-deaf", "silent")])
 def test_simulation_fails_if_the_address_is_the_right_to_act(simulate, fault, violation):
     without_votes = """from proxy.cluster.lease.lease import Lease

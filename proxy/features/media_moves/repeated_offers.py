@@ -1,0 +1,53 @@
+"""Checks the audio of the calls whose INVITE a failed node may have forwarded without leaving a record.
+
+The caller retransmits such an INVITE, and the new node forwards it with its own relay's address. But the callee takes
+it for a retransmission, and keeps sending to the failed node's relay.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
+from proxy.core.hooks import Feature
+from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
+from proxy.features.uac.dialog_client import OneShotCallback
+from proxy.features.uac.leg import Legs
+
+_RETRANSMISSION_WAIT_MS: Final = 8_000  # the longest interval in an INVITE's first 15 s
+_NOTICE_DELAY_MS: Final = 1_000  # by which the worker may learn of the takeover after such an INVITE
+_MAX_RINGING_S: Final = 200.0
+
+
+class RepeatedOfferWatch(Feature):
+    """Has the audio checked after the answer of each call that has begun just after a takeover."""
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self._worker, self._taken_over_ms = worker, worker.wall_ms
+        worker.transaction_layer.timers.start(worker.now, _MAX_RINGING_S, OneShotCallback(self._uninstall), 0)
+
+    def _uninstall(self) -> None:
+        if self._worker.features.get(RepeatedOfferWatch) is self:
+            self._worker.features[RepeatedOfferWatch] = None
+
+    def on_fork_succeeded(self, forwarding_state: ForwardingState) -> None:
+        """Start the check, once the answer is in the call's record."""
+        call, message = forwarding_state.dialog, forwarding_state.message
+        if call is None or message.method != "INVITE" or message.to_tag or not is_media_anchored(call):
+            return
+        if -_NOTICE_DELAY_MS <= call.created_ms - self._taken_over_ms <= _RETRANSMISSION_WAIT_MS:
+            check = OneShotCallback(partial(self._check, call.key))
+            self._worker.transaction_layer.timers.start(self._worker.now, 0.25, check, 0)
+
+    def _check(self, key: bytes) -> None:
+        call, media = self._worker.features[Legs].client.load_owned_dialog(key), self._worker.features.get(MediaAnchor)
+        if call is not None and call.is_live and media is not None and not call.media_move:
+            media.check_audio(call)
+
+
+def watch_repeated_offers(worker: WorkerContext) -> None:
+    """Check the audio of the next calls, if the worker anchors any."""
+    if MediaAnchor in worker.features:
+        worker.features[RepeatedOfferWatch] = RepeatedOfferWatch(worker)
