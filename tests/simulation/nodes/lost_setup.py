@@ -19,6 +19,7 @@ from tests.support.cluster.simulated_machine import Machine
 
 _FAULT_AFTER_S: Final = 6.0
 _LAG_S: Final = 0.3  # from the start of a link fault, when replication stops here, until the link fails
+_CHECKED_S: Final = 9.0  # the ringing and the audio check; afterwards a party may put the call on hold
 
 
 class LostSetupSimulation(Simulation):
@@ -48,7 +49,8 @@ def main() -> int:
         simulation.run()
     calls, lines = [*simulation.calls.values()], simulation.network.lines or []
     later = [call for call in calls if call.began_at > min(each.began_at for each in calls) + 1]
-    invites = [sum(each is call and "gets INVITE" in text for each, text, _ in lines) for call in later]
+    received = [(call, float(text.split()[0])) for call, text, _ in lines if "gets INVITE" in text]
+    invites = [sum(each is call and at < call.began_at + _CHECKED_S for each, at in received) for call in later]
     print(json.dumps({"longest_silence_s": max(map(audit.measure_silence_s, calls)), "later_invites": invites}))
     return 0
 
