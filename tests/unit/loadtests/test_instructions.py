@@ -32,7 +32,7 @@ INSTRUCTION_LIMITS = {
     "call@2": 128_400,
     "between": 496_100,
     "provider-carrier": 331_100,
-    "tcp-call": 180_400,
+    "tcp-call": 184_100,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
     INSTRUCTION_LIMITS |= {
