@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 MIN_SILENT_CALLS: Final = 4
 MIN_SILENCE_MS: Final = 3_000
 PROOF_LIFETIME_MS: Final = 300_000  # then new calls try the relay again
+_MIN_PACKETS_OF_AUDIO: Final = 10  # quiet parties send a few at the answer, so such calls all seem to stop together
 _SUSPICION_LIFETIME_MS: Final = 10_000
 _TRIAL_INTERVALS_MS: Final = (3_000, 6_000, 15_000, 60_000, 300_000)  # the last one is repeated
 _AUDIO_MEMORY_MS: Final = 600_000
@@ -76,7 +77,8 @@ class RelayAudioWatch:
             return False
         # A failure stops all calls together. Calls without any packet mean nothing where no call has any.
         has_stopped = activity.last_packet_at >= newest - 1 > 0 if activity.packets else self._has_any_relay_audio()
-        is_silent = silent_ms >= MIN_SILENCE_MS and has_stopped and should_talk()
+        has_only_opened_nat = 0 < activity.packets < _MIN_PACKETS_OF_AUDIO
+        is_silent = silent_ms >= MIN_SILENCE_MS and has_stopped and not has_only_opened_nat and should_talk()
         if is_silent:
             self._count_silent_call(relay_name, row, key)
         return is_silent

@@ -276,6 +276,13 @@ def test_quiet_calls_do_not_make_a_relay_suspect(office, silence):
     assert (office.list_moves(), is_first_relay_chosen(office)) == ([], True)
 
 
+def test_parties_that_only_open_their_nat_do_not_make_a_relay_suspect(office):
+    office.stops_at = defaultdict(lambda at=office.now + 0.05: at)
+    connect_on_first_relay(office, MIN_SILENT_CALLS + 1), office.wait(8)
+    assert not [event for event in office.world.log.events if event[0] == "warning"]
+    assert (office.list_moves(), is_first_relay_chosen(office)) == ([], True)
+
+
 def test_calls_that_all_fall_silent_cost_one_trial(office):
     parties = [call for pair in connect_on_first_relay(office, MIN_SILENT_CALLS) for call in pair]
     office.stop(OLD, *parties), office.stop(NEW, *parties), office.wait(12)
