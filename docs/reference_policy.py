@@ -167,6 +167,9 @@ def _parameters(args: ast.arguments) -> Iterator[str]:
 def _docstring(text: str) -> Iterator[str]:
     """Convert a Google-style docstring to Markdown blocks."""
     for block in re.split(r"\n\n(?=\S)", inspect.cleandoc(text)):
+        if block.startswith("- "):
+            yield "\n".join(paragraph(item, "- ") for item in block.removeprefix("- ").split("\n- "))
+            continue
         section = SECTION.fullmatch(block)
         if section is None:
             yield paragraph(block)
