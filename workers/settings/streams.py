@@ -75,7 +75,7 @@ class StreamSettings(SettingsSection):
     """TCP, TLS and WebSocket connections; see docs/transports.md#connection-limits-and-timeouts."""
 
     processes: Annotated[WholeNumber, Field(ge=1, le=4)] = 1
-    """Number of processes that handle connections. One serves about 50,000 phones over TLS."""
+    """Number of processes that handle connections. Raise it if one uses a whole CPU core."""
 
     connections: Annotated[WholeNumber, Field(ge=1, le=MAX_CONNECTIONS)] = Field(
         default_factory=_default_max_connections, examples=[100_000]
