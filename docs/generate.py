@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import tables
+from contents import render_contents
 from man_page import render_man_page
 from reference_commands import render_commands
 from reference_metrics import render_metrics
@@ -25,6 +26,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Generators of the text between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->`.
 SECTION_GENERATORS: dict[str, Callable[[], str]] = {
     "cdr_fields": render_cdr_fields,
+    "contents": render_contents,
     "differences": tables.render_differences,
     "events": render_webhook_events,
     "words": tables.render_equivalents,
@@ -45,7 +47,7 @@ def generate_files() -> dict[Path, str]:
     """Return the expected content of every file that contains generated text."""
     found = {ROOT / name: write() for name, write in FILE_GENERATORS.items()}
     used = set()
-    for page in sorted((ROOT / "docs").glob("*.md")):
+    for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
         text = page.read_text()
         names = [match[2] for match in GENERATED_SECTION.finditer(text)]
         if names:
