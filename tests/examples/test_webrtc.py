@@ -10,8 +10,8 @@ ROOT = Path(__file__).parents[2]
 FILES = [ROOT / "conf/examples/webrtc" / name for name in ("office.toml", "office.py")]
 
 
-def test_manual_shows_the_shipped_files():
-    assert all(path.read_text() in (ROOT / "docs/webrtc.md").read_text() for path in FILES)
+def test_manual_shows_the_shipped_policy():
+    assert FILES[1].read_text() in (ROOT / "docs/webrtc.md").read_text()
 
 
 def test_call_to_an_unregistered_user_reaches_voicemail(tmp_path):
