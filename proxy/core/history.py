@@ -21,19 +21,25 @@ if TYPE_CHECKING:
 
 
 def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: int) -> None:
-    """Record a rejected REGISTER, or a rejected INVITE without dialog tracking, in the event history."""
-    log = request.worker.log
+    """Record a rejected REGISTER, or a rejected INVITE without dialog tracking, in the event history.
+
+    An overloaded worker records only some, because an event costs several times as much as the rejection.
+    """
+    worker = request.worker
     if request.method not in ("INVITE", "REGISTER"):
+        return
+    cause = cdr_fields.get(CAUSE_FIELD) or default_cause(cdr_fields.get(b"refuser", b""), status)
+    if worker.load_shedder.shed_fraction and not worker.log.admit_event_in_overload(cause, worker.wall):
         return
     message = request.message
     is_call = request.method == "INVITE"
     account = request.forwarding.authenticated_caller
     party_uri = message.from_uri if is_call else message.to_uri
     is_anonymous = is_call and account and is_anonymous_uri(parse_uri(party_uri))
-    log.add_to_event_history(
+    worker.log.add_to_event_history(
         HistoryEvent(
             EventKind.CALL if is_call else EventKind.REFUSED,
-            request.worker.wall_ms,
+            worker.wall_ms,
             account if is_anonymous else extract_user_at_host(party_uri),
             extract_user_at_host(message.to_uri) if is_call else b"",
             request.source.hostport,
@@ -44,7 +50,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
             cdr_fields.get(b"number", b""),
             status,
             details=cdr_fields.get(FAILURE_DETAILS_FIELD, b""),
-            cause=cdr_fields.get(CAUSE_FIELD) or default_cause(cdr_fields.get(b"refuser", b""), status),
+            cause=cause,
         )
     )
 

@@ -519,7 +519,7 @@ TRACED_MESSAGES_LOST: Final = declare_counter("sipherd:trace_drops")
 """Traced messages lost because a collector was unreachable or too slow."""
 
 CALL_AND_REGISTRATION_EVENTS_LOST: Final = declare_counter("sipherd:events_lost")
-"""History events lost, locally or on the way to other nodes, because a queue was full."""
+"""History events lost, locally or on the way to other nodes, because a queue was full or a worker overloaded."""
 WEBHOOK_EVENTS_DELIVERED: Final = declare_counter("sipherd:webhook_events")
 """Events accepted by `[webhook] url`."""
 WEBHOOK_FAILURES: Final = declare_counter("sipherd:webhook_failures")

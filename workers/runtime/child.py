@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
-from workers.runtime.failure_reports import report_failure
+from workers.runtime.failure_reports import count_failure, report_failure
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
 from workers.system.wakeups import ChangeLogNotifier
@@ -138,6 +138,7 @@ class ChildProcessContext:
         self._heartbeat_disabled = False
         counters = self.tables.process_table.counters(self.process_table_row)
         self.log.on_failure = partial(report_failure, self.log, counters)
+        self.log.on_failure_omitted = partial(count_failure, counters)
         count_lost = partial(counters.add, CALL_AND_REGISTRATION_EVENTS_LOST)
         self.log.set_event_history_queue(self.tables.history_event_inbox, count_lost)
 

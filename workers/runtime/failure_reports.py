@@ -13,12 +13,18 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
 
 
+def count_failure(counters: Counters, cause_name: bytes) -> None:
+    """Count a failure under its cause, if it has one."""
+    if (cause := CAUSES.get(cause_name)) is not None:
+        counters.add(BASE_COLUMN_OF_FAILURE_CAUSES + cause.position, 1)
+
+
 def report_failure(log: Log, counters: Counters, event: HistoryEvent) -> None:
     """Count and log an event that has a cause. An ordinary outcome, such as a busy callee, is logged at debug level."""
     cause = CAUSES.get(event.cause)
     if cause is None:
         return
-    counters.add(BASE_COLUMN_OF_FAILURE_CAUSES + cause.position, 1)
+    count_failure(counters, event.cause)
     write = log.info if cause.remedy else log.debug
     if event.kind == EventKind.UNREADABLE:
         write("client failed", cause=event.cause, source=event.source, reason=event.phrase, remedy=cause.remedy)

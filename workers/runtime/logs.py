@@ -32,6 +32,7 @@ MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this size is atomic
 RATE_LIMIT_LINES_PER_PERIOD: Final = 20  # lines per cause and period
 RATE_LIMIT_PERIOD_S: Final = 10.0
 MAX_EVENT_NAMES_IN_RATE_LIMITER: Final = 1_024
+MAX_EVENTS_PER_OVERLOADED_SECOND: Final = 100
 _PIPE_CAPACITY_BYTES: Final = 1 << 20
 MAX_UNWRITTEN_LOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
@@ -97,6 +98,8 @@ class Log:
         self._on_event_history_push_failed: Callable[[], object] = int
         # called for each event that has a cause, even if the history is disabled
         self.on_failure: Callable[[HistoryEvent], None] = lambda _: None
+        self.on_failure_omitted: Callable[[bytes], None] = lambda _: None  # called with the cause
+        self._overloaded_second = self._overloaded_event_count = 0
 
     # -- event history ----------------------------------------------------------------------------
 
@@ -118,6 +121,18 @@ class Log:
         if event.cause:
             self.on_failure(event)
         self.add_encoded_history_event(event.encode())
+
+    def admit_event_in_overload(self, cause: bytes, second: int) -> bool:
+        """Return True if a rejection may be added to the history. Otherwise only count it, under its cause."""
+        if second != self._overloaded_second:
+            self._overloaded_second, self._overloaded_event_count = second, 0
+        self._overloaded_event_count += 1
+        if self._overloaded_event_count <= MAX_EVENTS_PER_OVERLOADED_SECOND:
+            return True
+        self.on_failure_omitted(cause)
+        if self._event_history_queue is not None:
+            self._on_event_history_push_failed()
+        return False
 
     def add_encoded_history_event(self, body: bytes) -> None:
         """Queue an encoded event for the history and the webhook, without reporting it as a failure."""

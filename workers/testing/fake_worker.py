@@ -63,6 +63,10 @@ class RecordingLog:
         self.history_events: list[HistoryEvent] = []  # for the history
         self.events: list[tuple[str, str, dict[str, object]]] = []
 
+    def admit_event_in_overload(self, cause: bytes, second: int) -> bool:
+        """Return True, because a test should see every event."""
+        return True
+
     def add_to_event_history(self, event: HistoryEvent) -> None:
         """Store a history event."""
         self.history_events.append(event)

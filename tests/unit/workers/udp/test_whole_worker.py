@@ -17,12 +17,16 @@ import pytest
 from loadtests.machine.ports import find_free_port
 from loadtests.phones.wire import build_register
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, UDP, WS
+from proxy.core.history import add_rejection_event
+from proxy.core.proxy_request import make_proxy_request
+from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
+from proxy.limits.causes import CAUSES
 from proxy.limits.source_keys import parse_source_key
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import Address, address_with_transport
@@ -284,6 +288,20 @@ def test_each_counter_is_incremented_once_per_request(harness):
     assert (
         harness.count(measures.BASE_COLUMN_OF_REQUESTS_RECEIVED + measures.COUNTED_SIP_METHODS.index("REGISTER")) == 2
     )
+
+
+@pytest.mark.parametrize(("shed_fraction", "recorded_per_second"), [(0.0, 150), (0.4, 100)])
+def test_only_an_overloaded_worker_omits_history_events_and_counts_them(harness, shed_fraction, recorded_per_second):
+    worker, queue = harness.worker.worker_context, harness.context.tables.history_event_inbox
+    worker.load_shedder.shed_fraction = shed_fraction
+    for second in (1, 2):
+        worker.set_time(second, 1_000 * second)
+        for _ in range(150):
+            request = make_proxy_request(worker, invite(), SOMEWHERE, 0)
+            add_rejection_event(request, {b"refuser": REJECTED_BY_OVERLOAD_CONTROL}, 503)
+        assert len(queue.pop_batch(200)) == recorded_per_second
+    assert harness.count(measures.BASE_COLUMN_OF_FAILURE_CAUSES + CAUSES[b"overload"].position) == 300
+    assert harness.count(counter_ids.CALL_AND_REGISTRATION_EVENTS_LOST) == 300 - 2 * recorded_per_second
 
 
 def test_worker_checks_overload_and_traces_each_second(harness):
