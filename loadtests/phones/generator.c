@@ -129,6 +129,7 @@ static struct histogram latency, setup, refreshes, byes;
 static struct histogram settled_setup, settled_refreshes; /* of operations that were due after `settled_at` */
 static double settled_at;
 static struct { long calls, refreshes, byes, byes_answered, calls_refused, refreshes_refused, admitted_late; } mix;
+static struct { long calls, refreshes; } before_recovery; /* completed operations that were due before the rate of -A */
 static double worst_lag; /* how far the generator itself fell behind its schedule */
 static double load_ended_at, calm_after; /* when the load ended, and the time from then to the last rejection */
 enum { RECOVERY_S = 10 }; /* seconds of -A */
@@ -393,6 +394,7 @@ static void handle_caller(const char *message, double t) {
             if (o->due > settled_at) record(&settled_refreshes, t - o->due);
         }
         if (o->is_call) mix.calls++;
+        if (!load_ended_at || o->due < load_ended_at) ++*(o->is_call ? &before_recovery.calls : &before_recovery.refreshes);
         if (o->retransmitted) mix.admitted_late++;
         finish(slot);
     }
@@ -513,12 +515,13 @@ static void report(double elapsed, double server_cpu, double own_cpu) {
                "\"bye_p50_ms\": %.3f, \"bye_p99_ms\": %.3f, \"calls\": %ld, \"refreshes\": %ld, \"byes\": %ld, "
                "\"byes_answered\": %ld, \"calls_refused\": %ld, \"refreshes_refused\": %ld, "
                "\"admitted_late\": %ld, \"generator_lag_ms\": %.1f, \"calm_after_s\": %.2f, "
-               "\"settled_setup_p99_ms\": %.3f, \"settled_refresh_p99_ms\": %.3f, ",
+               "\"settled_setup_p99_ms\": %.3f, \"settled_refresh_p99_ms\": %.3f, "
+               "\"calls_before_recovery\": %ld, \"refreshes_before_recovery\": %ld, ",
                quantile_ms(&setup, .5), quantile_ms(&setup, .99), quantile_ms(&refreshes, .5),
                quantile_ms(&refreshes, .99), quantile_ms(&byes, .5), quantile_ms(&byes, .99), mix.calls,
                mix.refreshes, mix.byes, mix.byes_answered, mix.calls_refused, mix.refreshes_refused,
                mix.admitted_late, worst_lag * 1e3, calm_after, quantile_ms(&settled_setup, .99),
-               quantile_ms(&settled_refreshes, .99));
+               quantile_ms(&settled_refreshes, .99), before_recovery.calls, before_recovery.refreshes);
     printf("\"challenged\": %ld, ", counters.challenged);
     printf("\"resent\": %ld, \"gave_up\": %ld, \"refused\": %ld, \"skipped\": %ld, \"statuses\": {",
            counters.resent, counters.gave_up, counters.refused, counters.skipped);
@@ -593,6 +596,7 @@ static void fill(void) {
 static int measure(void) {
     memset(&counters, 0, sizeof counters);
     memset(&mix, 0, sizeof mix);
+    memset(&before_recovery, 0, sizeof before_recovery);
     latency = setup = refreshes = byes = settled_setup = settled_refreshes = (struct histogram){0};
     load_ended_at = 0;
     double before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();

@@ -233,21 +233,25 @@ def _measure_overload_phases(
     on_overload()
     half_rate = round(capacity["operations"] / 2)
     result = _offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half_rate)
-    # Exclude the work done in the ten seconds at half capacity.
-    recovery_work = 10 * capacity["work"] / 2
-    work = (result["refreshes"] + capacity["weight"] * result["calls"] - recovery_work) / args.seconds
+    work = (result["refreshes_before_recovery"] + capacity["weight"] * result["calls_before_recovery"]) / args.seconds
     return result | {"capacity": capacity, "goodput": work / capacity["work"]}
+
+
+def _operations_in_flight(args: argparse.Namespace) -> int:
+    return _SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else _OPERATIONS_IN_FLIGHT
 
 
 def _measure_kamailio(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Overload Kamailio by the same factor of its own capacity."""
     server_cpus, generator_cpus = _server_and_generator_cpus()
     server = Kamailio(directory)
+    if args.policy_us:
+        server.preprocessor_defines = (f"BURN_US={args.policy_us}",)
     with pin_to_cpus(server_cpus):
         server.start()
     try:
         with pin_to_cpus(generator_cpus):
-            return _measure_overload_phases(server, _OPERATIONS_IN_FLIGHT, args)
+            return _measure_overload_phases(server, _operations_in_flight(args), args)
     finally:
         server.kill_all_processes()
 
@@ -255,7 +259,7 @@ def _measure_kamailio(args: argparse.Namespace, directory: Path) -> dict[str, An
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
     server_cpus, generator_cpus = _server_and_generator_cpus()
-    window = _SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else _OPERATIONS_IN_FLIGHT
+    window = _operations_in_flight(args)
     with pin_to_cpus(server_cpus):
         server = create_server(directory, args.policy_us)
         server.source_root = args.source
@@ -290,8 +294,8 @@ def main() -> int:
     parser.add_argument("--untimed", action="store_true")
     parser.add_argument("--kamailio", action="store_true", help="then overload Kamailio in the same way")
     args = parser.parse_args()
-    if args.kamailio and (args.untimed or args.policy_us):
-        parser.error("--kamailio needs a timed run with the default policy")
+    if args.kamailio and args.untimed:
+        parser.error("--kamailio needs a timed run")
     if args.untimed and not args.rate:
         parser.error("--untimed needs a --rate, because the capacity is not measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as directory:
