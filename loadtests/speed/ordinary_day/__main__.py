@@ -79,11 +79,12 @@ def _reach_steady_state(providers: Sequence[Provider], is_one_core: bool, cleanu
     _wait_for_all_phones(
         providers, "in the database", lambda x: x.count_location_rows() - x.binding_count + x.traffic.phones
     )
-    if is_one_core:
-        _confine_to_one_core(providers)
     for provider in providers:
         provider.population.start_calls()
-    time.sleep(providers[0].traffic.ramp_s + _SETTLING_S)
+    time.sleep(providers[0].traffic.ramp_s)
+    if is_one_core:  # not earlier, because the ramp has a multiple of the measured call rate
+        _confine_to_one_core(providers)
+    time.sleep(_SETTLING_S)
 
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
