@@ -7,6 +7,7 @@ by compare-and-swap, and stays until its slot is needed for another name.
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import lru_cache
 from typing import Final
 
 from proxy.shm import layout
@@ -46,8 +47,12 @@ class NamedSharedIntegers:
 
     def find_integer_offset(self, name: bytes) -> int:
         """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
-        name_hash = hash_name(name)
-        return next((offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0)
+        slots = self.arena.copy(_SLOTS_OFFSET, len(self._slot_offsets) * _SLOT_BYTES)
+        name_hash, at = hash_name(name).to_bytes(8, "little"), -1
+        while (at := slots.find(name_hash, at + 1)) >= 0:
+            if at % _SLOT_BYTES == 0:  # otherwise a value looks like the hash
+                return _SLOTS_OFFSET + at + 8
+        return 0
 
     def find_or_allocate_integer(self, name: bytes, names_to_keep: Collection[bytes] = ()) -> int:
         """Return the memory offset of the shared integer called `name`, creating it if needed.
@@ -66,6 +71,7 @@ class NamedSharedIntegers:
         return existing
 
 
+@lru_cache(maxsize=256)
 def hash_name(name: bytes) -> int:
     """Return the hash under which a name is stored. It is never 0, which marks a free slot."""
     return mix64(fnv1a(name, 0)) or 1

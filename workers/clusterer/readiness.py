@@ -36,6 +36,7 @@ REPORT_INTERVAL_MS: Final = 2_000
 WARNING_DELAY_MS: Final = 10_000  # a restart, or a reload of one node after the other, causes no warning
 _REPORT_TTL_MS: Final = 10_000
 _FINGERPRINT_INTERVAL_MS: Final = 30_000  # certificates change without a reload
+_EMPTY_REPORT: Final = NodeReport()
 
 
 class FailoverReadiness:
@@ -94,8 +95,8 @@ class FailoverReadiness:
                 {
                     "node_id": node,
                     "role": _describe_role(cluster, node),
-                    "version": reports.get(node, NodeReport()).version,
-                    "has_virtual_ip": bool(reports.get(node, NodeReport()).virtual_ips),
+                    "version": reports.get(node, _EMPTY_REPORT).version,
+                    "has_virtual_ip": bool(reports.get(node, _EMPTY_REPORT).virtual_ips),
                 }
                 for node in sorted([config.node.id, *cluster.link_by_peer])
             ],
