@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import partial
 
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.view import Party
@@ -36,7 +36,6 @@ class PartyAudio:
         )
 
 
-@lru_cache(maxsize=256)
 def _find_audio(sdp: bytes) -> MediaStream | None:
     return next((stream for stream in parse_sdp(sdp).streams if stream.kind == "audio" and stream.port), None)
 

@@ -65,9 +65,9 @@ class MoveScheduler(TimerOwner):
         self._is_timer_running = False
         media.check_audio, media.has_move_backlog = self._check_audio, self._has_backlog
 
-    def _has_backlog(self) -> bool:
+    def _has_backlog(self, min_wait_s: float = _TICK_S) -> bool:
         """Return True while calls wait for this worker or a relay to check or restore their audio."""
-        return bool(self._queue) and self._queue[0][0] < self._worker.now - _TICK_S
+        return bool(self._queue) and self._queue[0][0] < self._worker.now - min_wait_s
 
     def _check_audio(self, call: Dialog) -> None:
         """Check a call whose offer, initial or of a move, has come from a party.
@@ -138,8 +138,7 @@ class MoveScheduler(TimerOwner):
         self._failure_count += 1
 
     def _grant_commanded_turn(self, now: float) -> None:
-        has_backlog = bool(self._queue) and self._queue[0][0] < now - _ACTIVE_FOR_S
-        if self._commanded and not has_backlog and self._use_commanded_rate(now):
+        if self._commanded and not self._has_backlog(_ACTIVE_FOR_S) and self._use_commanded_rate(now):
             key = next(iter(self._commanded))
             del self._commanded[key]
             self._runs[key].on_turn_granted()

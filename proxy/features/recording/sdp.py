@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from typing import Final
 
 from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
@@ -20,7 +19,6 @@ _SUITES: Final = (
     *(b"AEAD_AES_256_GCM", b"AEAD_AES_128_GCM", b"AES_256_CM_HMAC_SHA1_80"),
     *(b"AES_CM_128_HMAC_SHA1_80", b"AES_CM_128_HMAC_SHA1_32"),
 )
-_read_sdp = lru_cache(maxsize=256)(parse_sdp)  # each step reads the same SDPs many times
 
 
 def list_keys(sdps: Iterable[bytes]) -> set[bytes]:
@@ -42,7 +40,7 @@ def build_offer(relay_offers: Sequence[bytes], first_codec: str, secret_keys: se
         stream, section = _find_audio(offer)
         if connection is None or stream < 0:
             return b""
-        audio = _read_sdp(offer).streams[stream]
+        audio = parse_sdp(offer).streams[stream]
         lines = [
             each[0] for each in _CRYPTO_LINE.finditer(section) if each[2] in _SUITES and each[3] not in secret_keys
         ]
@@ -57,14 +55,14 @@ def build_offer(relay_offers: Sequence[bytes], first_codec: str, secret_keys: se
 
 def _find_audio(sdp: bytes) -> tuple[int, bytes]:
     """Return the index and the section of the first audio stream; the index is -1 if there is none."""
-    streams = zip(_read_sdp(sdp).streams, split_sections(sdp)[1:], strict=False)
+    streams = zip(parse_sdp(sdp).streams, split_sections(sdp)[1:], strict=False)
     found = ((index, text) for index, (each, text) in enumerate(streams) if each.kind == "audio" and each.port)
     return next(found, (-1, b""))
 
 
 def find_first_codec(sdp: bytes) -> str:
     """Return the name of an SDP's first codec; empty if there is none."""
-    return next(iter(_read_sdp(sdp).codecs), "")
+    return next(iter(parse_sdp(sdp).codecs), "")
 
 
 def with_version(offer: bytes, version: int) -> bytes:
@@ -89,7 +87,7 @@ def as_null_answer(relay_offer: bytes) -> bytes:
 
 def is_acceptable(recorder_sdp: bytes, offer: bytes) -> bool:
     """Return True if a recorder takes every stream, with an offered codec and the offered encryption."""
-    accepted, offered = _read_sdp(recorder_sdp).streams, _read_sdp(offer).streams
+    accepted, offered = parse_sdp(recorder_sdp).streams, parse_sdp(offer).streams
     sections = [split_sections(sdp)[1:] for sdp in (recorder_sdp, offer)]
     if not len(accepted) == len(offered) == len(sections[0]):
         return False
@@ -104,7 +102,7 @@ def is_acceptable(recorder_sdp: bytes, offer: bytes) -> bool:
 
 def is_receiving(recorder_sdp: bytes) -> bool:
     """Return False if the recorder has paused the recording itself."""
-    streams = _read_sdp(recorder_sdp).streams
+    streams = parse_sdp(recorder_sdp).streams
     return all("recv" in each.direction and each.address not in NULL_ADDRESSES for each in streams)
 
 
@@ -142,9 +140,9 @@ def split_answer(recorder_sdp: bytes, offer: bytes, relay_offers: Sequence[bytes
     answers = []
     for theirs, ours, relay_offer in zip(sections, split_sections(offer)[1:], relay_offers, strict=True):
         audio = _keep_suite(theirs, _find_common_suite(theirs, ours), ours)
-        others = [b"m=%b 0 RTP/AVP 0\r\n" % each.kind.encode() for each in _read_sdp(relay_offer).streams]
+        others = [b"m=%b 0 RTP/AVP 0\r\n" % each.kind.encode() for each in parse_sdp(relay_offer).streams]
         others[_find_audio(relay_offer)[0]] = audio
-        codec = next(name for name in _read_sdp(head + audio).codecs if name in _PAYLOAD_TYPES)
+        codec = next(name for name in parse_sdp(head + audio).codecs if name in _PAYLOAD_TYPES)
         answers.append(
             with_codec_of(head + b"".join(others), b"v=0\r\nm=audio 9 RTP/AVP %d\r\n" % _PAYLOAD_TYPES[codec])
         )
