@@ -74,6 +74,7 @@ _U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_RECORD_WRITE_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
 _RETRANSMISSION_WINDOW_MS = 32_000
+ANY_DIALOG_ID_FIELD = b"any_did"  # set if the parties may use the Record-Route of a failed node
 
 
 class DialogTracker:
@@ -148,7 +149,7 @@ class DialogTracker:
     def match_dialog(self, message: Message, dialog_id: bytes = EMPTY_BYTES) -> Dialog | None:
         """Return the dialog and leg that an in-dialog message belongs to, or None.
 
-        If `dialog_id` is given, only the dialog with that ID matches.
+        If `dialog_id` is given, only the dialog with that ID matches, or one with `ANY_DIALOG_ID_FIELD`.
         """
         if not message.to_tag:
             return None
@@ -310,7 +311,9 @@ class DialogTracker:
         key = dialog_key(message.call_id, caller_tag)
         dialog = self.get_dialog(key)
         if dialog_id and (dialog is None or dialog.did != dialog_id):
-            dialog = self.get_dialog(key + b"\0" + dialog_id)
+            current, dialog = dialog, self.get_dialog(key + b"\0" + dialog_id)
+            if dialog is None and current is not None and current.get_optional_field(ANY_DIALOG_ID_FIELD):
+                dialog = current
         return dialog if dialog is not None and dialog.select_sender(callee_tag, from_caller) else None
 
     def _move_ended_dialog_to_new_key(self, key: bytes, encoded_dialog: bytes, cas_token: int) -> bool:

@@ -15,7 +15,6 @@ from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
-from proxy.features.media_moves.repeated_offers import watch_repeated_offers
 from proxy.features.recording.recordings import RecordingHooks
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
 from proxy.features.uac.resumption import resume_calls_soon
@@ -28,6 +27,7 @@ from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.system.kernel_routes import is_local_by_route
 from workers.udp.lease_fence import LeaseFence
+from workers.udp.repeated_invites import watch_repeated_invites
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
@@ -139,7 +139,7 @@ class RequestRecoveryAfterCrash:
         self._resume_all()
 
     def _on_failover(self) -> None:
-        watch_repeated_offers(self.proxy_core.worker)
+        watch_repeated_invites(self.proxy_core.worker)
         self._resume_all()
 
     def _resume_answered_calls(self, flags: int) -> None:

@@ -178,7 +178,7 @@ def _hiding_state_from_dialog(
         if request.to_tag
         else find_referenced_dialog(worker, request, dialog_id)
     )
-    if dialog is None or dialog.did != dialog_id:
+    if dialog is None:
         return None
     is_caller = party == DIRECTION_TO_CALLER
     recipient = dialog.sender() if dialog.from_caller == is_caller else dialog.recipient()

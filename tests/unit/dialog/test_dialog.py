@@ -44,7 +44,7 @@ from proxy.dialog.states import (
 )
 from proxy.dialog.store import COMMIT_RETRY_BATCH_SIZE, MAX_QUEUED_COMMIT_RETRIES, DialogStore
 from proxy.dialog.sweep import DialogSweep
-from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.tracker import ANY_DIALOG_ID_FIELD, DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import LockTimeout, PolicyAborted, TableFull, UnknownDialogProfile
@@ -187,6 +187,16 @@ def test_large_cseq_and_lifetime_are_stored(trackers):
     for number in (first + 2, first + 1):
         assert not matched.on_bye_response(number, 503)
     assert matched.record().callees[1].caller_cseq == first + 2
+
+
+@pytest.mark.parametrize("accepts_any_id", [False, True])
+def test_other_dialog_id_matches_only_a_call_that_a_failed_node_may_have_forwarded(trackers, accepts_any_id):
+    dialog = trackers.one.create(invite(), b"s:1", 0, 86_400)
+    dialog.on_answer(response(200), b"s:2", b"d")
+    if accepts_any_id:
+        dialog.update_or_retry(type(dialog).put_optional_field, ANY_DIALOG_ID_FIELD, b"1")
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2), b"0123456789abcdef")
+    assert (matched and matched.did) == (dialog.did if accepts_any_id else None)
 
 
 def test_long_uris_and_routes_are_limited_to_what_peers_accept(trackers):

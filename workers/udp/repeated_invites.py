@@ -1,7 +1,7 @@
-"""Checks the audio of the calls whose INVITE a failed node may have forwarded without leaving a record.
+"""Repairs the calls whose INVITE a failed node may have forwarded without leaving a record.
 
-The caller retransmits such an INVITE, and the new node forwards it with its own relay's address. But the callee takes
-it for a retransmission, and keeps sending to the failed node's relay.
+The caller retransmits such an INVITE, and the new node forwards it with its own dialog ID and relay. But the callee
+takes it for a retransmission. So both parties use the failed node's Record-Route, and the callee its relay.
 """
 
 from __future__ import annotations
@@ -12,6 +12,9 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.tracker import ANY_DIALOG_ID_FIELD
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
 from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.features.uac.leg import Legs
@@ -21,23 +24,26 @@ _NOTICE_DELAY_MS: Final = 1_000  # by which the worker may learn of the takeover
 _MAX_RINGING_S: Final = 200.0
 
 
-class RepeatedOfferWatch(Feature):
-    """Has the audio checked after the answer of each call that has begun just after a takeover."""
+class RepeatedInviteWatch(Feature):
+    """Handles the answer of each call that has begun just after a takeover."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self._worker, self._taken_over_ms = worker, worker.wall_ms
         worker.transaction_layer.timers.start(worker.now, _MAX_RINGING_S, OneShotCallback(self._uninstall), 0)
 
     def _uninstall(self) -> None:
-        if self._worker.features.get(RepeatedOfferWatch) is self:
-            self._worker.features[RepeatedOfferWatch] = None
+        if self._worker.features.get(RepeatedInviteWatch) is self:
+            self._worker.features[RepeatedInviteWatch] = None
 
     def on_fork_succeeded(self, forwarding_state: ForwardingState) -> None:
-        """Start the check, once the answer is in the call's record."""
+        """Accept any dialog ID for the call, and check its audio once the answer is in its record."""
         call, message = forwarding_state.dialog, forwarding_state.message
-        if call is None or message.method != "INVITE" or message.to_tag or not is_media_anchored(call):
+        if call is None or message.method != "INVITE" or message.to_tag:
             return
-        if -_NOTICE_DELAY_MS <= call.created_ms - self._taken_over_ms <= _RETRANSMISSION_WAIT_MS:
+        if not -_NOTICE_DELAY_MS <= call.created_ms - self._taken_over_ms <= _RETRANSMISSION_WAIT_MS:
+            return
+        call.update_or_retry(Dialog.put_optional_field, ANY_DIALOG_ID_FIELD, b"1")
+        if is_media_anchored(call):
             check = OneShotCallback(partial(self._check, call.key))
             self._worker.transaction_layer.timers.start(self._worker.now, 0.25, check, 0)
 
@@ -47,7 +53,7 @@ class RepeatedOfferWatch(Feature):
             media.check_audio(call)
 
 
-def watch_repeated_offers(worker: WorkerContext) -> None:
-    """Check the audio of the next calls, if the worker anchors any."""
-    if MediaAnchor in worker.features:
-        worker.features[RepeatedOfferWatch] = RepeatedOfferWatch(worker)
+def watch_repeated_invites(worker: WorkerContext) -> None:
+    """Watch the next calls, if the worker tracks any."""
+    if CallTracker in worker.features:
+        worker.features[RepeatedInviteWatch] = RepeatedInviteWatch(worker)
