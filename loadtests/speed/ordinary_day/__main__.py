@@ -73,9 +73,11 @@ def _confine_to_one_core(providers: Sequence[Provider]) -> None:
 
 
 def _reach_steady_state(providers: Sequence[Provider], is_one_core: bool, cleanup: ExitStack) -> None:
-    for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
+    for provider in providers:
         provider.start(cleanup)
-    _wait_for_all_phones(providers, "registered", lambda provider: provider.population.report()["registered"])
+    for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
+        provider.start_phones(cleanup)
+        _wait_for_all_phones([provider], "registered", lambda each: each.population.report()["registered"])
     _wait_for_all_phones(
         providers, "in the database", lambda x: x.count_location_rows() - x.binding_count + x.traffic.phones
     )

@@ -60,6 +60,8 @@ class PairProvider(SipherdProvider):
         cleanup.callback(self._standby.kill_all_processes)
         self._standby.spawn()
         wait_for(lambda: " running udp=" in self._standby.log, 60)
+        # No virtual IP would follow it if it took over from a peer that is short of CPU time.
+        self._standby.ctl("cluster_maintenance", status=1)
         for directory in (self.directory, self._standby.directory):
             command = [sys.executable, "-m", "workers", "health", "--watch", "-c", directory / "sipherd.toml"]
             reporter = cleanup.enter_context(subprocess.Popen(command, cwd=PROJECT_ROOT, stdout=subprocess.DEVNULL))

@@ -57,7 +57,7 @@ class Provider:
         ]
 
     def start(self, cleanup: ExitStack) -> None:
-        """Start all processes. The phones begin to register."""
+        """Start the database, the relays and the servers."""
         cleanup.callback(self.database.stop)
         self.database.start()
         self._create_tables()
@@ -66,6 +66,9 @@ class Provider:
             cleanup.enter_context(relay)
         generate_certificate(self.directory)
         self._start_servers(cleanup)
+
+    def start_phones(self, cleanup: ExitStack) -> None:
+        """Start the phones and carriers. The phones begin to register."""
         self.population = Population(self.server, self.party_port, self.traffic, self.user_prefix)
         cleanup.callback(self.population.stop)
 
