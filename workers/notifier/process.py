@@ -30,6 +30,7 @@ from proxy.subscriptions.site_calls import SiteCallStates
 from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCallIndex
 from proxy.versions.hlc import HybridClock
+from workers.notifier.change_filter import CallChangeFilter
 from workers.notifier.site_publisher import SiteCallPublisher
 from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_to_worker_owning_call
@@ -82,6 +83,7 @@ class NotifierProcess:
         self._site_publisher: SiteCallPublisher | None = None
         if process_context.config.cluster.has_sites and process_context.tables.dialog_profiles is not None:
             self._site_publisher = SiteCallPublisher(calls, SiteCallStates(process_context.tables.dialog_profiles))
+        self._call_changes = CallChangeFilter()
         self._is_call_index_complete = False  # the call index is complete
         self._next_sibling_exit_check_at = 0.0
         self._settings_used_for_call_index: tuple[
@@ -204,6 +206,7 @@ class NotifierProcess:
         """
         self._table_change_reader.skip_to_ring_head()
         notifier.calls_by_user.clear()
+        self._call_changes.clear()
         parties: set[bytes] = set()
         for key, payload in self._iter_records(self._dialog_table):
             parties |= self._update_call(notifier, key, payload, wall_s)
@@ -235,7 +238,9 @@ class NotifierProcess:
             if ring.last_read_table_id in changed:
                 changed[ring.last_read_table_id].add(ring.last_read_key)
         for key in changed[DIALOGS_TABLE_ID]:
-            notifier.on_call_change(self._update_call(notifier, key, self._dialog_table.read(key), wall_s), now)
+            record = self._dialog_table.read(key)
+            if self._call_changes.has_changed(key, record):
+                notifier.on_call_change(self._update_call(notifier, key, record, wall_s), now)
         for key in changed[SUBSCRIPTIONS_TABLE_ID]:
             notifier.on_subscription_change(watched_aor(key), now)
         for aor in changed[LOCATION_TABLE_ID]:
