@@ -51,10 +51,9 @@ while :; do sleep 3600 & wait $! || true; done
 class SimulatedHost:
     """A simulated host. Its PID 1 runs the `services` script; killing it ends all processes."""
 
-    def __init__(self, network: NamespaceNetwork, node_number: int, directory: Path, services: str) -> None:
-        self.network, self.node_number, self.disk_dir = (network, node_number, directory / f"node{node_number}")
+    def __init__(self, network: NamespaceNetwork, node_number: int, disk_dir: Path, services: str) -> None:
+        self.network, self.node_number, self.disk_dir = network, node_number, disk_dir
         self.process: subprocess.Popen[bytes] | None = None
-        self.disk_dir.mkdir()
         names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
         (self.disk_dir / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk_dir / "services").write_text(services)

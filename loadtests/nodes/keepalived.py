@@ -17,7 +17,7 @@ ln -s {binary} /opt/sipherd/bin/sipherd
 ln -s {failover} /opt/sipherd/share/sipherd
 mount --bind "$disk" /run/sipherd
 while :; do
-    /opt/sipherd/bin/sipherd run -c /run/sipherd/sipherd.toml >>/run/sipherd/log 2>&1 || true
+    /opt/sipherd/bin/sipherd run -c /run/sipherd/sipherd.toml >>/run/sipherd/sipherd.log 2>&1 || true
     sleep 0.1
 done &
 /opt/sipherd/share/sipherd/tell-keepalived -c /run/sipherd/sipherd.toml &

@@ -17,11 +17,19 @@ _RTP_PORTS: Final = "30000-59999"
 
 
 class NodeRelay:
-    """A relay that takes RTP on `media_ip` and commands on `control_ip`."""
+    """A relay that takes RTP on `media_ip` and commands on `control_ip`. `delete_delay_s` has rtpengine's default."""
 
-    def __init__(self, network: NamespaceNetwork, node: int, directory: Path, media_ip: str, control_ip: str) -> None:
+    def __init__(
+        self,
+        network: NamespaceNetwork,
+        node: int,
+        directory: Path,
+        media_ip: str,
+        control_ip: str,
+        delete_delay_s: int = 30,
+    ) -> None:
         self._network, self._node = network, node
-        options = ("--delete-delay=30", "--log-level=4")  # the first is rtpengine's default
+        options = (f"--delete-delay={delete_delay_s}", "--log-level=4")
         self._engine = RotatingRtpengine(directory, control_ip, {"default": media_ip}, options, NG_PORT)
         self.address = self._engine.address
 
@@ -37,6 +45,11 @@ class NodeRelay:
             process.kill()
             process.wait()
             self._engine.process = None
+
+    def list_calls(self) -> list[bytes]:
+        """Return the Call-IDs of the relay's sessions."""
+        with self._network.enter_namespace(self._node):
+            return self._engine.active_call_ids()
 
     def set_control_link(self, is_up: bool) -> None:
         """Drop or admit the commands of all nodes. RTP flows in both cases."""

@@ -29,9 +29,9 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP, NamespaceNetwork
-from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, wait_until
+from loadtests.nodes.failover_pair import FailoverNode, run_failover_pair
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
-from loadtests.reliability.failover import FailoverNode
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed import blf
 
@@ -119,22 +119,12 @@ class _BlfFaultRun(blf.BlfBenchmark):
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test on two new nodes and return the report and whether it passed."""
-    with NamespaceNetwork() as network:
-        nodes = []
-        for number in (1, 2):
-            (directory / str(number)).mkdir()
-            node = FailoverNode(network, directory / str(number), number, args.phones * args.watchers, 60)
-            (node.directory / "policy.py").write_text((PROJECT_ROOT / "conf/routing.py").read_text())
-            nodes.append(node)
-        network.move_virtual_ip(1)
-        with nodes[0], nodes[1]:
-            for node in nodes:
-                if not wait_until(node.is_synced, 20.0, 0.1):
-                    raise ServerFailed(f"node {node.node_number} is not synced:\n{node.log[-4000:]}")
-            with network.enter_namespace(PHONES_NAMESPACE):
-                run = _BlfFaultRun(network, nodes, args)
-                asyncio.run(run.run_phases())
-            internal_errors = sum(node.log.count("internal error") for node in nodes)
+    policy, capacity = (PROJECT_ROOT / "conf/routing.py").read_text(), max(64, 4 * args.phones * args.watchers)
+    with NamespaceNetwork() as network, run_failover_pair(network, directory, policy, capacity) as nodes:
+        with network.enter_namespace(PHONES_NAMESPACE):
+            run = _BlfFaultRun(network, nodes, args)
+            asyncio.run(run.run_phases())
+        internal_errors = sum(node.log.count("internal error") for node in nodes)
     non_idle_count = sum(state != blf.DIALOG_STATE_OF_IDLE_PHONE for state in run.blf_tracker.state_by_watcher)
     failures = run.traffic_counters.failures
     report = {

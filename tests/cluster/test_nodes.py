@@ -6,13 +6,6 @@ from loadtests.nodes.servers import parse_last_json_line
 from tests.support.servers.load_runs import run, run_unchecked
 
 
-@pytest.mark.parametrize("fault", ["move", "return"])
-def test_all_calls_complete_after_failover(fault):
-    arguments = ["--calls", "15", "--lifetime", "8", "--how", fault, "--seed", "1"]
-    report = run("reliability.failover", *arguments)
-    assert report["records"] == report["answered"] + report["cancelled"] == 15
-
-
 def test_blf_state_is_correct_after_failover():
     """No watcher resubscribes, and some calls end while no node is active."""
     arguments = ["--only", "node", "--phones", "60", "--rate", "5", "--pause", "2", "--bar", "30"]

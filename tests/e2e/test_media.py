@@ -25,11 +25,11 @@ from loadtests.machine.namespaces import (
     run_ip_command,
 )
 from loadtests.machine.ports import find_free_port
+from loadtests.nodes.failover_pair import FailoverNode, run_failover_pair
 from loadtests.nodes.rtpengine import HOST, SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog
-from loadtests.reliability.failover import FailoverNode
 from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.support.baresip_runner import Baresip
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
@@ -520,23 +520,11 @@ def test_call_between_two_networks_is_recorded(two_network_setup, rtp_endpoints,
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
     """Two nodes with separate tables; the first holds the virtual IP."""
-    nodes = []
     try:
         with NamespaceNetwork() as network, network.enter_namespace(PHONES_NAMESPACE), ExitStack() as stack:
             relay = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
-            for number in network.nodes:
-                directory = tmp_path / f"node-{number}"
-                directory.mkdir()
-                node = FailoverNode(network, directory, number, calls=10, life=60)
-                (directory / "policy.py").write_text(POLICY)
-                with node.config_path.open("a") as settings:
-                    settings.write(f'[media]\nrtpengine = ["{relay.address}"]\n')
-                nodes.append(node)
-            network.move_virtual_ip(1)
-            for node in nodes:
-                stack.enter_context(node)
-            assert wait_until(lambda: all(node.is_synced() for node in nodes), 30, 0.1)
-            yield nodes, relay
+            settings = f'[media]\nrtpengine = ["{relay.address}"]\n'
+            yield stack.enter_context(run_failover_pair(network, tmp_path, POLICY, settings=settings)), relay
     except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
@@ -553,7 +541,7 @@ def test_media_survives_node_failover(pair, rtp_endpoints):
         packet = bob.expect(method="INVITE")
         bob.respond(packet, 180, "Ringing")
         alice.expect(180, "INVITE")
-        assert wait_until(lambda: second.dialog_counts()["dialogs"] == 2, 20)
+        assert wait_until(lambda: len(second.ctl("dlg_list")["Dialogs"]) == 2, 20)
 
         first.kill_all_processes()
         assert has_two_way_audio(old, rtp)

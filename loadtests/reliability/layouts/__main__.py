@@ -1,11 +1,18 @@
 """Runs every call feature in every high availability layout, with real servers and databases.
 
-    python -m loadtests.reliability.layouts [--layouts sites anycast] [--scenarios park] [--quick]
+    python -m loadtests.reliability.layouts [--layouts sites anycast] [--scenarios park states] [--quick]
+    python -m loadtests.reliability.layouts --layouts pair --manager pacemaker --scenarios states traffic
 
 The nodes run in network namespaces (requires root), with the configuration on each layout's page of the manual and the
 policy of docs/provider.md. Each scenario runs with each party at each site or node: without a fault, across each fault
 of the layout, and after its repair. What the parties saw must agree with the CDRs, and they must hear each other
 through the nodes' rtpengines. The report has the longest silence of a plain call for each fault.
+
+The scenarios form four groups: `features`; `states`, plain calls that the fault meets in each state; `messages`,
+transactions that span anycast nodes; and `traffic`, which begins during the fault.
+
+With --manager, keepalived or Pacemaker moves the virtual IP, with the shipped files. Each of its faults gets new
+hosts, and the report has the longest time for which each site did not respond to OPTIONS.
 
 Exit status: 1 if a case fails, 77 if namespaces are not permitted.
 """
@@ -17,35 +24,54 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from loadtests.reliability.layouts.definitions import LAYOUTS
-from loadtests.reliability.layouts.matrix import Matrix, add_options
+from loadtests.reliability.layouts.definitions import Layout
+from loadtests.reliability.layouts.faults import FAULTS
+from loadtests.reliability.layouts.hosts import HOST_FAULTS, MANAGERS, HostDeployment, select_host_faults
+from loadtests.reliability.layouts.matrix import Matrix, add_options, select_layout
 from loadtests.reliability.layouts.processes import ProcessDeployment
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 
-def _run_layout(name: str, options: argparse.Namespace, directory: Path) -> LoadTestJsonReport:
-    directory.mkdir()
+def _run_matrix(deployment: ProcessDeployment, matrix: Matrix, is_tracing: bool) -> LoadTestJsonReport:
+    deployment.spawn(matrix.run())
+    deployment.run_until(lambda: matrix.is_done)
+    calls = matrix.established_calls
+    silence_s = {fault: round(max(case.silence_s for case in cases), 1) for fault, cases in calls.items() if cases}
+    problems = [*matrix.list_problems(), *(() if calls else deployment.find_leftover_media())]
+    if problems and is_tracing:
+        print(*(node.log for node in deployment.nodes.values()), sep="\n")
+    return {"cases": len(matrix.cases), "silence_s": silence_s, "problems": problems}
+
+
+def _run_layout(layout: Layout, options: argparse.Namespace, directory: Path) -> LoadTestJsonReport:
     with ExitStack() as stack:
-        deployment = ProcessDeployment(LAYOUTS[name], directory, stack, options.quick)
-        matrix = Matrix(deployment, options)
-        deployment.spawn(matrix.run())
-        deployment.run_until(lambda: matrix.is_done)
-        silence_s = {
-            fault: round(max(case.silence_s for case in cases), 1)
-            for fault, cases in matrix.established_calls.items()
-            if cases
-        }
-        return {"cases": len(matrix.cases), "silence_s": silence_s, "problems": list(matrix.list_problems())}
+        deployment = ProcessDeployment(layout, directory, stack, options)
+        return _run_matrix(deployment, Matrix(deployment, options), options.trace)
+
+
+def _run_host_fault(layout: Layout, options: argparse.Namespace, directory: Path, fault: str) -> LoadTestJsonReport:
+    options = argparse.Namespace(**vars(options) | {"faults": [fault], "quick": options.quick or fault != "none"})
+    with ExitStack() as stack:
+        deployment = HostDeployment(layout, directory, stack, options)
+        report = _run_matrix(deployment, Matrix(deployment, options, HOST_FAULTS), options.trace)
+        return {"outage_s": [round(probe.outage_s, 2) for probe in deployment.probes], **report}
 
 
 def _run_layouts(options: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
-    report = {name: _run_layout(name, options, directory / name) for name in options.layouts}
-    return report, not any(result["problems"] for result in report.values())
+    report = {}
+    for name in options.layouts:
+        layout = select_layout(name, options)
+        if not options.manager:
+            report[name] = _run_layout(layout, options, directory / name)
+        for fault in select_host_faults(layout, options.manager, options.faults):
+            report[f"{name}, {fault}"] = _run_host_fault(layout, options, directory / str(len(report)), fault)
+    return report, any(x["cases"] for x in report.values()) and not any(x["problems"] for x in report.values())
 
 
 def main() -> int:
-    parser = build_option_parser(__doc__)
-    add_options(parser)
+    parser = build_option_parser(__doc__, token=(1_000, "Corosync's token timeout in milliseconds"))
+    add_options(parser, FAULTS | HOST_FAULTS)
+    parser.add_argument("--manager", choices=MANAGERS, help="what moves the virtual IP; by default the test does")
     return run_load_test_and_print_report(_run_layouts, parser.parse_args())
 
 

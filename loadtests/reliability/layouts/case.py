@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.layouts.deployment import PHONE_IPS, Deployment, Failure, Sleep, expect
@@ -23,19 +24,25 @@ class Bill(NamedTuple):
 
     callee: Leg
     payer: Party | None  # None if any payer is right
+    caller: Leg | None  # if given, the call may end at any time between the caller's BYE and its response
 
 
 class Case:
-    """A scenario's view of the deployment. `places` has the place of each of its parties."""
+    """A scenario's view of the deployment. `places` has the place of each of its parties, and `fault` may be empty."""
 
-    def __init__(self, name: str, deployment: Deployment, places: Sequence[int], meets_fault: bool) -> None:
-        self.name, self.deployment, self.places = name, deployment, places
-        self.is_fault_pending, self.is_at_checkpoint, self.is_done = meets_fault, False, False
+    def __init__(self, name: str, deployment: Deployment, places: Sequence[int], fault: str = "") -> None:
+        self.name, self.deployment, self.places, self.fault = name, deployment, places, fault
+        # The matrix advances these three, and waits for the next three.
+        self.is_fault_pending, self.is_fault_near, self.is_repair_pending = bool(fault), not fault, False
+        self.is_at_checkpoint = self.awaits_repair = self.is_done = False
+        self.phones_retransmit = True
         self.numbers: list[str] = []
         self.phones: list[Party] = []
         self.problems: list[str] = []
         self.silence_s = 0.0  # of its worst call
         self._bills: list[Bill] = []
+        self._endings: dict[str, tuple[str, int]] = {}  # by Call-ID: the reason and the code of the only CDR
+        self._router = deployment.new_router()
 
     async def checkpoint(self) -> None:
         """Wait for the fault, if one is to strike in this run."""
@@ -43,19 +50,30 @@ class Case:
         await Sleep(REPLICATION_S)
         await expect("the fault", lambda: not self.is_fault_pending, _FAULT_TIMEOUT_S)
 
+    async def wait_for_last_moment(self) -> None:
+        """Wait until the fault is about to strike; what happens now is just replicated in time."""
+        self.is_at_checkpoint = True
+        await expect("the fault", lambda: self.is_fault_near, _FAULT_TIMEOUT_S)
+
+    async def wait_for_repair(self) -> None:
+        """Wait for the repair of a fault that is to be repaired in mid-call."""
+        self.awaits_repair = True
+        await expect("the repair", lambda: not self.is_repair_pending, _FAULT_TIMEOUT_S)
+
     # -- Parties -----------------------------------------------------------------------------------
 
     def new_number(self, prefix: str = MOBILE_PREFIX, digits: int = 5) -> str:
         """Return a number that only this case uses."""
-        self.numbers.append(f"{prefix}{next(self.deployment.serials):0{digits}}")
+        self.numbers.append(f"{prefix}{next(self.deployment.serials[prefix]):0{digits}}")
         return self.numbers[-1]
 
     def new_phone(self, role: int, user: str = "") -> Party:
         """Return a phone that is not registered, at the place of the scenario's party number `role`."""
         place, user = self.places[role], user or self.new_number(SUBSCRIBER_PREFIX)
-        address = PHONE_IPS[place], 10_000 + next(self.deployment.serials)
-        self.phones.append(self.deployment.add_party("phone", user, address, place))
-        return self.phones[-1]
+        address = PHONE_IPS[place], 10_000 + next(self.deployment.serials["ports"])
+        self.phones.append(phone := self.deployment.add_party("phone", user, address, place))
+        phone.places, phone.retransmits = self._router or phone.places, self.phones_retransmit
+        return phone
 
     async def phone(self, role: int, user: str = "") -> Party:
         """Return a registered phone."""
@@ -65,7 +83,7 @@ class Case:
 
     def carrier(self, role: int) -> Party:
         """Return the carrier that delivers its calls at the place of a party."""
-        return self.deployment.gateways[CARRIERS[self.places[role]]]
+        return self.deployment.gateways[CARRIERS[self.places[role] % len(CARRIERS)]]
 
     # -- Steps -------------------------------------------------------------------------------------
 
@@ -81,9 +99,16 @@ class Case:
         await self.request("REGISTER", phone.register, status)
         await Sleep(REPLICATION_S / 2)
 
-    def dial(self, caller: Party, number: str) -> Leg:
+    def dial(self, caller: Party, number: str, headers: str = "") -> Leg:
         """Start a call."""
-        return caller.dial(number, DOMAIN if caller.role == "phone" else caller.server)
+        return caller.dial(number, DOMAIN if caller.role == "phone" else caller.server, headers)
+
+    async def ring(self, headers: str = "") -> tuple[Leg, Leg]:
+        """Let one new phone call another until it hears the ringing; return the caller's and the callee's leg."""
+        phone, other = await self.phone(0), await self.phone(1)
+        caller = self.dial(phone, other.user, headers)
+        await expect("the 180", partial(phone.find_received, 180, caller))
+        return caller, await self.ringing(other)
 
     async def ringing(self, callee: Party | str, number: str = "", timeout_s: float = 12.0) -> Leg:
         """Return the next call that reaches a phone, or that reaches the named gateway for a number."""
@@ -96,18 +121,27 @@ class Case:
         party.incoming_calls.remove(leg)
         return leg
 
-    async def answer(self, callee: Leg, payer: Party | None = None) -> Leg:
+    async def answer(self, callee: Leg, payer: Party | None = None, caller: Leg | None = None) -> Leg:
         """Answer a call, which must then get a CDR."""
         callee.agent.send_final_response(callee, 200)
         await expect(f"an ACK at {callee.agent.role}", lambda: callee.first_acked_at)
-        self._bills.append(Bill(callee, payer))
+        self._bills.append(Bill(callee, payer, caller))
         return callee
 
     async def connect(self, caller: Party, callee: Party | None = None) -> tuple[Leg, Leg]:
         """Establish a call to a phone, or else to a new mobile number; return the caller's and the callee's leg."""
         number = self.new_number() if callee is None else callee.user
         leg, payer = self.dial(caller, number), caller if caller.role == "phone" else None
-        return leg, await self.answer(await self.ringing(callee or "south", number), payer)
+        answered = await self.answer(await self.ringing(callee or "south", number), payer)
+        if payer is not None and leg.local_cseq != 2:
+            raise Failure(f"the INVITE was challenged {leg.local_cseq - 1} times")
+        return leg, answered
+
+    async def expect_cancelled(self, caller: Leg) -> None:
+        """Wait for the responses to a caller's CANCEL and to its INVITE."""
+        cancel = self.deployment.parties[caller.agent.address].last_request("CANCEL")
+        await expect("200 for the CANCEL, and 487", lambda: (cancel.status, caller.invite_final_status) == (200, 487))
+        self.expect_cdr(caller, "Cancelled", 487)
 
     async def refer(self, leg: Leg, number: str, uri_headers: str = "") -> None:
         """Transfer the other party of a call."""
@@ -117,12 +151,17 @@ class Case:
 
     async def talk(self, one: Leg, other: Leg) -> None:
         """Check that two legs are connected: RTP and a re-INVITE pass both ways, and so does the first leg's BYE."""
+        await self.wait_for_repair()
         await expect("both legs to be up", lambda: one.is_up and other.is_up)
         await Sleep(2)
         await self._listen(one, other)  # first, because a re-INVITE would repair the media
         await self._hold(one, other)
         await self._hold(other, one)
         await self._listen(one, other)
+        await self.hang_up(one, other)
+
+    async def hang_up(self, one: Leg, other: Leg) -> None:
+        """Check that the first leg's BYE reaches the other."""
         one.agent.hang_up(one)
         await expect("the BYE to pass", lambda: one.bye_status == 200 and other.end_cause == "BYE")
 
@@ -146,10 +185,17 @@ class Case:
 
     # -- The audit ---------------------------------------------------------------------------------
 
+    def expect_cdr(self, caller: Leg, reason: str, code: int = 200) -> None:
+        """Require that exactly one node writes a CDR for a call, and that it has this ending."""
+        self._endings[caller.call_id] = reason, code
+
     def find_billing_errors(self, cdrs: Sequence[Cdr]) -> Iterator[str]:
-        """Yield the differences between the answered calls and the nodes' CDRs."""
-        for leg, payer in self._bills:
-            found = [cdr for cdr in cdrs if cdr["callee_tag"] == leg.local_tag]
+        """Yield the differences between the calls and the nodes' CDRs."""
+        for call_id, ending in self._endings.items():
+            if (endings := [(cdr["reason"], cdr["code"]) for cdr in cdrs if cdr["call_id"] == call_id]) != [ending]:
+                yield f"the CDRs say {endings}, not {ending}"
+        for leg, payer, caller in self._bills:
+            found = [*{str(cdr): cdr for cdr in cdrs if cdr["callee_tag"] == leg.local_tag}.values()]
             if len(found) != 1:
                 yield f"{len(found)} CDRs for the call to {leg.agent.role}: {found}"
                 continue
@@ -157,6 +203,9 @@ class Case:
             wanted: dict[str, Any] = {"code": 200, "destination": "{}:{}".format(*leg.agent.address)}
             if payer is not None:
                 wanted["billed_to"] = f"{payer.user}@{DOMAIN}"
+            if caller is not None:
+                end = min(max(caller.ended_at, leg.final_response_at + cdr["duration"]), caller.bye_completed_at)
+                seconds = end - leg.final_response_at
             # the CDR of a transferred call runs on after the transferor has left
             if abs(cdr["duration"] - seconds) > _DURATION_TOLERANCE_S and not (cdr["joined"] and payer is None):
                 wanted["duration"] = seconds

@@ -6,7 +6,7 @@ import json
 import tomllib
 from collections.abc import Mapping
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +19,16 @@ _PICKUP_LINES: Final = f"""\
     elif number.startswith("{PICKUP_PREFIX}"):
         if not await request.pick_up(number[2:]):
             request.reply(404)
+"""
+LIFETIME_HEADER: Final = "X-Lifetime"  # the call's maximum duration in seconds
+PINGS_HEADER: Final = "X-Pings"  # only such calls are pinged if the interval is not the default
+SLOW_POLICY_HEADER: Final = "X-Slow"  # delays a MESSAGE, and an INVITE until it is cancelled
+_SLOW_POLICY_LINES: Final = f"""\
+    elif "{SLOW_POLICY_HEADER}" in request.headers:
+        await request.sleep(0.5)
+        while request.method == "INVITE" and not request.cancelled:
+            await request.sleep(0.5)
+        request.relay(request.lookup())
 """
 
 
@@ -36,6 +46,8 @@ class Layout:
     has_shared_database: bool = False
     is_cold: bool = False
     lost_in_failover: Mapping[str, str] = field(default_factory=dict)  # the reason, by `Scenario.state`
+    routing: str = "fixed"  # with anycast, "random" or "alternating" chooses a place for each datagram
+    ping_interval_s: int = 30
 
     @property
     def nodes(self) -> range:
@@ -44,6 +56,19 @@ class Layout:
     @property
     def is_anycast(self) -> bool:
         return len(set(self.sip_ips)) < len(self.sip_ips)
+
+    @property
+    def party_places(self) -> range:
+        """The places that make a difference to a party."""
+        return range(len(self.places) if self.routing == "fixed" else 1)
+
+    def spread(self, node_count: int, routing: str) -> Layout:
+        """Return an anycast layout with that many nodes and that routing. Other layouts stay as they are."""
+        if not self.is_anycast:
+            return self
+        nodes = range(1, node_count + 1)
+        addresses, places = tuple(f"10.1.0.{node}" for node in nodes), tuple((node,) for node in nodes)
+        return replace(self, node_ips=addresses, places=places, sip_ips=self.sip_ips[:1] * node_count, routing=routing)
 
     def place_of(self, node: int) -> int:
         return next(place for place, nodes in enumerate(self.places) if node in nodes)
@@ -66,7 +91,7 @@ class Layout:
             "storage": {"urls": [database_url]},
             "nat": {"ping": NAT_PING_INTERVAL_S},
         }
-        settings = merge_settings(service, page, own)
+        settings = merge_settings(service, page, own, {"dialog": {"options_ping_interval": self.ping_interval_s}})
         if self.is_cold:
             del settings["cluster"], settings["dialog"]["sharing_tag"]
         else:
@@ -82,10 +107,11 @@ class Layout:
             cluster |= {"id": self.place_of(node) + 1, "tags": {"vip": {"address": self.sip_ip_of(node)}}}
 
 
-_PAIR_FAULTS: Final = (
+_NODE_FAULTS: Final = (
     *("power cut", "shutdown", "blackout", "pause", "restart"),
     *("relay restart", "relay crash", "relay control cut"),
 )
+_PAIR_FAULTS: Final = (*_NODE_FAULTS, "move", "failback")
 LAYOUTS: Final = {
     layout.name: layout
     for layout in (
@@ -96,7 +122,7 @@ LAYOUTS: Final = {
             has_shared_database=True,
         ),
         Layout(
-            *("cold-standby", "Cold standby", "ha-shared-database.md", _PAIR_FAULTS),
+            *("cold-standby", "Cold standby", "ha-shared-database.md", _NODE_FAULTS),
             has_shared_database=True,
             is_cold=True,
             lost_in_failover={
@@ -111,7 +137,7 @@ LAYOUTS: Final = {
             sip_ips=("10.0.0.10", "10.1.0.10"),
         ),
         Layout(
-            *("anycast", "Anycast", "ha-anycast.md", _PAIR_FAULTS),
+            *("anycast", "Anycast", "ha-anycast.md", (*_PAIR_FAULTS, "slow node")),
             node_ips=("10.1.0.1", "10.1.0.2"),
             places=((1,), (2,)),
             sip_ips=("10.0.0.10", "10.0.0.10"),
@@ -120,12 +146,17 @@ LAYOUTS: Final = {
 }
 
 
-def build_policy() -> str:
-    """Return the provider tutorial's policy, with call pickup and with a parking slot for every test."""
+def build_policy(layout: Layout) -> str:
+    """Return the provider tutorial's policy, with call pickup, a parking slot for every test, and test headers."""
+    flags = (
+        '"Pp"' if layout.ping_interval_s == Layout.ping_interval_s else f'"Pp" * ("{PINGS_HEADER}" in request.headers)'
+    )
     return setup.replace_patterns(
         setup.build_policy(),
         ("PARKING = .*", "PARKING = {str(slot) for slot in range(70_000, 80_000)}"),
         ("    elif number in PARKING", _PICKUP_LINES + r"\g<0>"),
+        ("    elif request.gateway", _SLOW_POLICY_LINES + r"\g<0>"),
+        (r'create_dialog\("Pp"', f'create_dialog({flags}, timeout=int(request.headers.get("{LIFETIME_HEADER}") or 0)'),
     )
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress
-from itertools import count
+from itertools import count, repeat
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -17,7 +20,7 @@ from loadtests.reliability.ledger.agent import Address
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE
 
-PHONE_IPS: Final = ("198.51.100.1", "198.51.100.2")  # by place
+PHONE_IPS: Final = ("198.51.100.1", "198.51.100.2", "198.51.100.3")  # by place
 _POLL_INTERVAL_S: Final = 0.1
 START_TIMEOUT_S: Final = 120.0
 T = TypeVar("T")
@@ -50,13 +53,14 @@ class Deployment(ABC):
 
     has_real_processes = False
 
-    def __init__(self, layout: Layout, directory: Path, scheduler: Scheduler) -> None:
+    def __init__(self, layout: Layout, directory: Path, scheduler: Scheduler, seed: int) -> None:
         self.layout, self.directory, self.scheduler = layout, directory, scheduler
         self.serving = [nodes[0] for nodes in layout.places]  # by place: the node that gets its datagrams
         self.parties: dict[Address, Party] = {}
         self.gateways: dict[str, Party] = {}
         self.relays: dict[int, NodeRelay] = {}  # by node; only with real processes
-        self.serials = count(1)
+        self.random = random.Random(seed)
+        self.serials: dict[str, Iterator[int]] = defaultdict(lambda: count(1))  # by what they number
         self.events: list[tuple[str, bytes]] = []  # a description and the datagram, which is empty for other events
 
     def spawn(self, coroutine: Coroutine[Any, None, None]) -> None:
@@ -72,7 +76,15 @@ class Deployment(ABC):
         """Create a phone or a gateway."""
         party = self.parties[address] = Party(role, user, address, self.scheduler, self.transmit)
         party.place, party.server = place, self.layout.sip_ips[place]
+        party.places = self.new_router() or repeat(place)
         return party
+
+    def new_router(self) -> Iterator[int] | None:
+        """Return the places at which successive datagrams arrive, or None if each party keeps its own."""
+        size = len(self.serving)
+        if self.layout.routing == "alternating":
+            return (serial % size for serial in count(next(self.serials["routers"])))
+        return (self.random.randrange(size) for _ in count()) if self.layout.routing == "random" else None
 
     def remove_party(self, party: Party) -> None:
         """Switch a phone off."""
@@ -103,14 +115,19 @@ class Deployment(ABC):
         for member in sorted(self.layout.places[place], key=node.__eq__):
             self.set_address(member, self.layout.is_anycast or member == node)
 
-    @property
-    def user_count(self) -> int:
-        """The number of subscribers that the whole matrix needs."""
-        return 1_000 if len(self.serving) == 1 else 6_000
-
     def read_cdrs(self) -> list[audit.Cdr]:
-        """Return the distinct CDRs of all nodes."""
-        return audit.read_cdrs(self.directory / str(node) / setup.CDR_FILE for node in self.layout.nodes)
+        """Return the CDRs of all nodes, including duplicates."""
+        return [
+            json.loads(x) for path in self.directory.glob(f"*/{setup.CDR_FILE}") for x in path.read_text().splitlines()
+        ]
+
+    async def compare_nodes(self) -> str:
+        """Return how the nodes of a site disagree about their calls, or ""; only real processes are compared."""
+        return ""
+
+    async def run_command(self, node: int, name: str, **parameters: object) -> Any:
+        """Return the result of a control command; this needs real processes."""
+        raise NotImplementedError
 
     def set_database(self, is_up: bool) -> None:
         """Kill or start the shared database; this needs real processes."""

@@ -23,12 +23,18 @@ class Fault(NamedTuple):
     # tells from a scenario's state and its parties' places whether it must continue after its checkpoint
     preserves: Callable[[Layout, str, Sequence[int]], bool]
     needs_real_processes: bool = False
+    is_repaired_mid_call: bool = False  # the cases go on after the fault, but talk and hang up after the repair
+
+
+def _find_successor(deployment: Deployment) -> int:
+    node = deployment.serving[-1]
+    return next(peer for peer in deployment.layout.site_of(node) if peer != node)
 
 
 @asynccontextmanager
-async def _fail_node(deployment: Deployment, is_clean: bool) -> AsyncIterator[None]:
+async def _fail_node(deployment: Deployment, is_clean: bool, fails_back: bool = False) -> AsyncIterator[None]:
     layout, place, node = deployment.layout, len(deployment.serving) - 1, deployment.serving[-1]
-    successor = next(peer for peer in layout.nodes if peer != node and layout.sip_ip_of(peer) == layout.sip_ips[place])
+    successor = _find_successor(deployment)
     if not is_clean:
         deployment.power_off(node)
         await Sleep(_DETECTION_S)
@@ -41,11 +47,24 @@ async def _fail_node(deployment: Deployment, is_clean: bool) -> AsyncIterator[No
         await deployment.start_all([node])
     elif deployment.relays:
         await deployment.start_relay(node)
-    if layout.is_anycast:
+    if layout.is_anycast or fails_back:
+        deployment.route(place, node)
+    if fails_back:
+        await Sleep(_DETECTION_S)
+
+
+@asynccontextmanager
+async def _move_address(deployment: Deployment) -> AsyncIterator[None]:
+    """Send the traffic to another node, while both keep running."""
+    place, node = len(deployment.serving) - 1, deployment.serving[-1]
+    deployment.route(place, _find_successor(deployment))
+    await Sleep(_DETECTION_S)
+    yield
+    if deployment.layout.is_anycast:
         deployment.route(place, node)
 
 
-def _survives_failover(layout: Layout, state: str, _places: Sequence[int]) -> bool:
+def survives_failover(layout: Layout, state: str, _places: Sequence[int]) -> bool:
     return state != "outage" and state not in layout.lost_in_failover
 
 
@@ -55,6 +74,22 @@ async def _pause_node(deployment: Deployment) -> AsyncIterator[None]:
     deployment.pause(deployment.serving[-1], _PAUSE_S)
     yield
     await Sleep(_PAUSE_S)
+
+
+@asynccontextmanager
+async def _slow_node_down(deployment: Deployment) -> AsyncIterator[None]:
+    """Suspend a node most of the time, but never for long enough to count as down."""
+    is_slow = True
+
+    async def keep_pausing() -> None:
+        while is_slow:
+            deployment.pause(deployment.serving[-1], 0.3)
+            await Sleep(0.5)
+
+    deployment.spawn(keep_pausing())
+    yield
+    is_slow = False
+    await Sleep(_DETECTION_S)
 
 
 @asynccontextmanager
@@ -82,7 +117,7 @@ async def _black_out(deployment: Deployment) -> AsyncIterator[None]:
     await deployment.start_all(nodes)
 
 
-def _survives_blackout(layout: Layout, state: str, places: Sequence[int]) -> bool:
+def survives_blackout(layout: Layout, state: str, places: Sequence[int]) -> bool:
     is_down = [layout.sip_ips[place] == layout.sip_ips[-1] for place in places]
     return {"outage": is_down[0], "flows": not is_down[0]}.get(state, not any(is_down))
 
@@ -137,10 +172,15 @@ def _has_media(_layout: Layout, state: str, _places: Sequence[int]) -> bool:
 
 
 FAULTS: Final = {
-    "power cut": Fault(partial(_fail_node, is_clean=False), _survives_failover),
-    "shutdown": Fault(partial(_fail_node, is_clean=True), _survives_failover),
-    "blackout": Fault(_black_out, _survives_blackout),
+    "power cut": Fault(partial(_fail_node, is_clean=False), survives_failover),
+    "shutdown": Fault(partial(_fail_node, is_clean=True), survives_failover),
+    "move": Fault(_move_address, survives_failover),
+    "failback": Fault(
+        partial(_fail_node, is_clean=False, fails_back=True), survives_failover, is_repaired_mid_call=True
+    ),
+    "blackout": Fault(_black_out, survives_blackout),
     "pause": Fault(_pause_node, _survives_interruption, needs_real_processes=True),
+    "slow node": Fault(_slow_node_down, _survives_interruption, needs_real_processes=True),
     "restart": Fault(_restart_node, _survives_interruption),
     "site link": Fault(_separate_sites, _survives_separation),
     "database outage": Fault(_fail_database_and_node, _survives_without_database, needs_real_processes=True),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import selectors
 import signal
 import socket
@@ -10,28 +11,31 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, node_static_address
 from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.node_relay import NodeRelay
-from loadtests.nodes.servers import Sipherd
+from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.layouts.definitions import Layout, build_policy, format_toml, merge_settings
-from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S, Deployment, Failure, expect
+from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S, Deployment, Failure, Sleep, T, expect
+from loadtests.reliability.layouts.matrix import count_users
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
 from loadtests.reliability.ledger.audio import AudioStreams
+from loadtests.reliability.ledger.driver import find_leftover_call_state
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
 
-_USERS_OF_QUICK_RUN: Final = 900
+_COMPARISON_ATTEMPTS: Final = 10
 _PACKET_INTERVAL_S: Final = 0.2
 _API_PORT: Final = 8888
 _FIRST_ROUTING_TABLE: Final = 100  # one per place, from which its parties' datagrams are routed
@@ -53,10 +57,12 @@ class ProcessDeployment(Deployment):
     """Real nodes with an rtpengine each, and with SQLite or a shared MariaDB. `stack` releases them."""
 
     has_real_processes = True
+    _prefix_length = 32  # of the nodes' addresses, so that even the peers' traffic passes the router
 
-    def __init__(self, layout: Layout, directory: Path, stack: ExitStack, is_quick: bool) -> None:
-        super().__init__(layout, directory, Scheduler())
-        self._user_count = _USERS_OF_QUICK_RUN if is_quick else self.user_count
+    def __init__(self, layout: Layout, directory: Path, stack: ExitStack, options: argparse.Namespace) -> None:
+        super().__init__(layout, directory, Scheduler(), options.seed)
+        directory.mkdir()
+        self._user_count = count_users(layout, options)
         self.network = stack.enter_context(NamespaceNetwork(len(layout.nodes)))
         stack.enter_context(self.network.enter_namespace(PHONES_NAMESPACE))
         self._set_up_routing()
@@ -68,8 +74,9 @@ class ProcessDeployment(Deployment):
         shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
         self.nodes = {number: _Node(self.network, directory / str(number), number) for number in layout.nodes}
         self._audio = stack.enter_context(closing(AudioStreams(self.scheduler, _PACKET_INTERVAL_S)))
+        delay_s = 0 if options.faults == ["none"] else 30  # `find_leftover_media` then need not wait
         for number, host in enumerate(layout.node_ips, 1):
-            self.relays[number] = NodeRelay(self.network, number, self.nodes[number].directory, host, host)
+            self.relays[number] = NodeRelay(self.network, number, self.nodes[number].directory, host, host, delay_s)
             stack.callback(self.relays[number].kill)
             self.relays[number].start()
         for number, node in self.nodes.items():
@@ -89,7 +96,7 @@ class ProcessDeployment(Deployment):
         for host in (*PHONE_IPS, *GATEWAY_IP_BY_ROLE.values()):
             self._ip(PHONES_NAMESPACE, f"addr add {host}/32 dev lo")
         for node, host in enumerate(self.layout.node_ips, 1):
-            self._ip(node, f"addr add {host}/32 dev eth0")
+            self._ip(node, f"addr add {host}/{self._prefix_length} dev eth0")
             self._ip(node, f"route add default via {PHONES_IP} src {host}")
             self._ip(PHONES_NAMESPACE, f"route add {host} via {node_static_address(node)}")
         for place in range(len(self.serving)):
@@ -110,7 +117,7 @@ class ProcessDeployment(Deployment):
         if "cluster" in settings:
             settings["cluster"]["peer_keys"] = {x: peer.public_key for x, peer in self.nodes.items() if x != number}
         node.config_path.write_text(format_toml(settings) + build_control_section_toml(_API_PORT))
-        (node.directory / "routing.py").write_text(setup.add_anchoring(build_policy()))
+        (node.directory / "routing.py").write_text(setup.add_anchoring(build_policy(self.layout)))
         if number == 1 or not self.layout.has_shared_database:
             create_tables(database_url)
             setup.add_users(database_url, self._user_count)
@@ -126,11 +133,16 @@ class ProcessDeployment(Deployment):
                         key.data.receive_from(host, data)
             self.scheduler.run_until(time.monotonic())
 
+    async def run_in_thread(self, what: str, function: Callable[[], T], timeout_s: float = 90.0) -> T:
+        """Return the result of a blocking function, while the parties keep running."""
+        future = self._threads.submit(function)
+        await expect(what, future.done, timeout_s)
+        return future.result()
+
     def add_party(self, role: str, user: str, address: Address, place: int) -> Party:
         party = super().add_party(role, user, address, place)
         party.audio_streams = self._audio
         sock = self._sockets[party] = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, place + 1)
         sock.bind(address)
         self._selector.register(sock, selectors.EVENT_READ, party)
         return party
@@ -141,7 +153,9 @@ class ProcessDeployment(Deployment):
             self._selector.unregister(sock)
 
     def transmit(self, party: Party, host: str, data: bytes) -> None:
-        self.trace(f"{party.address} > {host}", data)
+        place = next(party.places)
+        self.trace(f"{party.address} > {host} at place {place}", data)
+        self._sockets[party].setsockopt(socket.SOL_SOCKET, socket.SO_MARK, place + 1)
         with suppress(OSError):
             self._sockets[party].sendto(data, (host, 5060))
 
@@ -171,7 +185,7 @@ class ProcessDeployment(Deployment):
 
     async def stop(self, node: int) -> None:
         del self._start_by_node[node]
-        await expect(f"node {node} to stop", self._threads.submit(self.nodes[node].stop, 60).done, 90)
+        await self.run_in_thread(f"node {node} to stop", partial(self.nodes[node].stop, 60))
 
     def power_off(self, node: int) -> None:
         del self._start_by_node[node]
@@ -203,18 +217,39 @@ class ProcessDeployment(Deployment):
             self._database.signal(signal.SIGKILL)
 
     async def start_relay(self, node: int) -> None:
-        future = self._threads.submit(self.relays[node].start)
-        await expect(f"the relay of node {node} to start", future.done, 60)
-        future.result()
+        await self.run_in_thread(f"the relay of node {node} to start", self.relays[node].start)
 
     async def call_api(self, node: int, method: str, path: str, body: object = None) -> int:
         def send() -> int:
             with self.network.enter_namespace(node):
                 return ApiClient(_API_PORT).request(method, path, body).status
 
-        future = self._threads.submit(send)
-        await expect("a response from the REST API", future.done, 60)
-        return future.result()
+        return await self.run_in_thread("a response from the REST API", send)
+
+    async def run_command(self, node: int, name: str, **parameters: object) -> Any:
+        try:
+            return await self.run_in_thread(f"the result of {name}", partial(self.nodes[node].ctl, name, **parameters))
+        except ServerFailed as error:
+            raise Failure(str(error)) from None
+
+    async def compare_nodes(self) -> str:
+        for _ in range(_COMPARISON_ATTEMPTS):
+            if not (difference := await self.run_in_thread("the nodes' dialogs", self._find_difference)):
+                break
+            await Sleep(0.2)
+        return difference
+
+    def _find_difference(self) -> str:
+        calls_by_site: dict[str, set[tuple[str, int]]] = {}
+        for number in filter(self.is_serving, self.layout.nodes):
+            node = self.nodes[number]
+            calls = {(x["callid"], x["state"]) for x in node.ctl("dlg_list")["Dialogs"] if x["state"] < 5}
+            if difference := calls ^ calls_by_site.setdefault(self.layout.sip_ip_of(number), calls):
+                return f"node {number} and its peer differ in {sorted(difference)}"
+            counts = node.statistics("dialog:active_dialogs", "dialog:early_dialogs")
+            if sum(counts.values()) != self.count_dialogs(number):
+                return f"node {number} lists {len(calls)} calls, but counts {counts}"
+        return ""
 
     def was_pushed(self, token: str) -> bool:
         return any(push["prid"] == token for push in list(self._push_service.received_pushes.queue))
@@ -223,4 +258,16 @@ class ProcessDeployment(Deployment):
         return sum(dialog["state"] < 5 for dialog in self.nodes[node].ctl("dlg_list")["Dialogs"])
 
     def list_errors(self) -> list[str]:
-        return [f"node {number} has logged a bug:\n{x.log}" for number, x in self.nodes.items() if x.count_tracebacks()]
+        errors = [
+            f"node {number} has logged a bug:\n{x.log}" for number, x in self.nodes.items() if x.count_tracebacks()
+        ]
+        running = [node for number, node in self.nodes.items() if self.is_serving(number)]
+        checks = (node.check_shared_table_integrity() for node in running)
+        errors += [f"damaged tables: {check.stdout}{check.stderr}" for check in checks if check.returncode]
+        return [*errors, *find_leftover_call_state(running)]
+
+    def find_leftover_media(self) -> list[str]:
+        """Return the sessions that the relays still have once they have had the time to delete them."""
+        if wait_until(lambda: not any(relay.list_calls() for relay in self.relays.values()), 35.0, 0.5):
+            return []
+        return [f"stuck media session: {call!r}" for relay in self.relays.values() for call in relay.list_calls()]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from loadtests.reliability.layouts.case import REPLICATION_S, Case
-from loadtests.reliability.layouts.definitions import NAT_PING_INTERVAL_S, PICKUP_PREFIX
+from loadtests.reliability.layouts.definitions import NAT_PING_INTERVAL_S, PICKUP_PREFIX, Layout
 from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
@@ -21,11 +21,13 @@ _PROVISIONING_S: Final = 10.0  # for a row to reach the databases of all nodes
 class Scenario(NamedTuple):
     """A row of the matrix."""
 
-    feature: str  # its row in the manual's table, which several scenarios may share
+    feature: str  # those of this module are listed in the manual, and several may share one
     party_count: int
     state: str  # what the nodes must keep at the checkpoint
     run: Callable[[Case], Awaitable[None]]
     needs_real_processes: bool = False
+    # tells from the fault's name, which may be empty, and the parties' places whether the scenario is worth running
+    applies: Callable[[Layout, str, Sequence[int]], bool] = lambda *_: True
 
 
 async def _expect_keepalive(phone: Party, server: str) -> None:
@@ -63,6 +65,8 @@ async def register_at_carrier(case: Case) -> None:
 async def call(case: Case) -> None:
     caller = await case.phone(0)
     local, outgoing = await case.connect(caller, await case.phone(1)), await case.connect(caller)
+    case.expect_cdr(local[0], "Downstream BYE")
+    case.expect_cdr(outgoing[0], "Upstream BYE")
     await case.checkpoint()
     await case.talk(*local)
     await case.talk(*outgoing[::-1])

@@ -95,7 +95,7 @@ def run_load_test(
         inject = partial(_inject_faults, pair, args.faults.split(","), args.seconds)
         place_calls(agent_network, pair, args.rate, random.Random(args.seed), inject)
         verdict = audit_calls(agent_network, pair)
-        problems = [*map(str, verdict.violations), *find_leftover_call_state(pair)]
+        problems = [*map(str, verdict.violations), *find_leftover_call_state(pair.nodes)]
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from loadtests.nodes.servers import Sipherd
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
@@ -20,18 +21,18 @@ _CALL_DRAIN_TIMEOUT_S: Final = 220.0
 _AUDIT_INTERVAL_S: Final = 2.0
 
 
-def find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
+def find_leftover_call_state(nodes: Iterable[Sipherd]) -> Iterator[str]:
     """Yield the dialogs and call counts that the nodes still have."""
-    for node in pair.nodes:
+    for node in nodes:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
             if dialog["state"] < 5:
-                yield f"stuck dialog: {dialog['callid']} on node {node.node_number}"
+                yield f"stuck dialog: {dialog['callid']} on node {node.directory.name}"
         counts = {gateway["name"]: gateway["calls"] for gateway in node.ctl("gateway_list")["Gateways"]}
         for gateway in node.ctl("profile_get_values", profile="caller"):
             counts[gateway["value"]] = gateway["count"]
         for name, calls in counts.items():
             if calls:
-                yield f"stuck count: {calls} for {name} on node {node.node_number}"
+                yield f"stuck count: {calls} for {name} on node {node.directory.name}"
 
 
 def audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.AuditResult:
@@ -71,7 +72,7 @@ def place_calls(
     def is_finished() -> bool:
         if not all(call.has_ended for call in network.traffic.calls.values()):
             return False
-        return not audit_calls(network, pair).is_any_cdr_missing and not any(find_leftover_call_state(pair))
+        return not audit_calls(network, pair).is_any_cdr_missing and not any(find_leftover_call_state(pair.nodes))
 
     with ThreadPoolExecutor(1) as thread:
         faults = thread.submit(inject_faults)

@@ -158,7 +158,7 @@ def _test_target(
     print(*rows, sep="\n", file=sys.stderr, flush=True)
     is_promised = target != "split" or args.witness
     problems = _find_problems(target, rows, violations, _MAX_SILENCE_S + 2 * args.cloud_delay)
-    return rows, [*problems, *find_leftover_call_state(pair)] if is_promised else []
+    return rows, [*problems, *find_leftover_call_state(pair.nodes)] if is_promised else []
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:

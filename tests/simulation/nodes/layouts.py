@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import gc
 import json
-import random
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -17,9 +16,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from loadtests.reliability.layouts.definitions import LAYOUTS, Layout, build_policy, merge_settings
+from loadtests.reliability.layouts.definitions import Layout, build_policy, merge_settings
 from loadtests.reliability.layouts.deployment import Deployment, Sleep
-from loadtests.reliability.layouts.matrix import Matrix, add_options
+from loadtests.reliability.layouts.matrix import Matrix, add_options, count_users, select_layout
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
@@ -48,17 +47,17 @@ _SETTINGS: Final = {
 class SimulatedDeployment(Deployment):
     """The nodes of a layout in this process. SQLite stands in for a shared database."""
 
-    def __init__(self, layout: Layout, directory: Path, machine: Machine, seed: int) -> None:
+    def __init__(self, layout: Layout, directory: Path, machine: Machine, seed: int, user_count: int) -> None:
         machine.reset(seed)
-        super().__init__(layout, directory, machine.scheduler)
-        self.machine, self.random = machine, random.Random(seed)
+        super().__init__(layout, directory, machine.scheduler, seed)
+        self.machine = machine
         self._is_site_link_up = True
         database_url = f"sqlite:///{directory}/sipherd.db"
         self.nodes = {number: self._create_node(number, database_url) for number in layout.nodes}
         machine.node = self.nodes[1]
         if layout.has_shared_database:
             create_tables(database_url)
-            setup.add_users(database_url, self.user_count)
+            setup.add_users(database_url, user_count)
 
     def _create_node(self, number: int, database_url: str) -> SimulatedNode:
         layout, home = self.layout, self.directory / str(number)
@@ -66,14 +65,14 @@ class SimulatedDeployment(Deployment):
         if cluster := settings.get("cluster"):
             del cluster["key_file"], cluster["peer_keys"], cluster["provisioned"]
             cluster["insecure"] = True
-        node = SimulatedNode(number, home, self, settings, build_policy())
+        node = SimulatedNode(number, home, self, settings, build_policy(layout))
         node.helpers = [TIMEKEEPER, NOTIFIER, *[CLUSTERER] * bool(cluster), *[STORAGE] * layout.has_shared_database]
         node.idle_s = 0.5  # NAT keepalives are skipped after a longer pause
         node.connect_s = 0.7
         return node
 
     def transmit(self, party: Party, host: str, data: bytes) -> None:
-        place = party.place if self.layout.is_anycast else self.layout.sip_ips.index(host)
+        place = next(party.places) if self.layout.is_anycast else self.layout.sip_ips.index(host)
         self._send_to_node(self.serving[place], party.address, data)
 
     def _send_to_node(self, number: int, source: Address, data: bytes) -> None:
@@ -131,13 +130,15 @@ class SimulatedDeployment(Deployment):
 
 
 @contextmanager
-def simulate_layout(name: str, machine: Machine, seed: int) -> Iterator[SimulatedDeployment]:
+def simulate_layout(
+    layout: Layout, machine: Machine, seed: int, user_count: int = 100
+) -> Iterator[SimulatedDeployment]:
     """Yield the nodes of a layout, which have yet to be started."""
     with (
         tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory,
         machine.installed(_CAPACITY),
     ):
-        deployment = SimulatedDeployment(LAYOUTS[name], Path(directory), machine, seed)
+        deployment = SimulatedDeployment(layout, Path(directory), machine, seed, user_count)
         yield deployment
         for node in deployment.nodes.values():
             node.kill()
@@ -146,11 +147,11 @@ def simulate_layout(name: str, machine: Machine, seed: int) -> Iterator[Simulate
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_options(parser)
-    parser.add_argument("--seed", type=int, default=0)
     options, machine, problems, cases = parser.parse_args(), Machine(), [], 0
     gc.disable()
     for name in options.layouts:
-        with simulate_layout(name, machine, options.seed) as deployment:
+        layout = select_layout(name, options)
+        with simulate_layout(layout, machine, options.seed, count_users(layout, options)) as deployment:
             matrix = Matrix(deployment, options)
             deployment.spawn(matrix.run())
             while not matrix.is_done:

@@ -13,6 +13,7 @@ from itertools import product
 from typing import Final
 
 from loadtests.reliability.layouts.case import Case
+from loadtests.reliability.layouts.definitions import LAYOUTS
 from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.faults import FAULTS
 from tests.simulation.nodes.layouts import simulate_layout
@@ -154,8 +155,8 @@ def main() -> int:
     machine, problems = Machine(), []
     gc.disable()
     for layout, race in RACES:
-        with simulate_layout(layout, machine, seed=0) as deployment:
-            case = Case(f"{layout}: {race}", deployment, (0, 1), meets_fault=False)
+        with simulate_layout(LAYOUTS[layout], machine, seed=0) as deployment:
+            case = Case(f"{layout}: {race}", deployment, (0, 1))
             deployment.spawn(_run(race, case))
             while not case.is_done:
                 machine.scheduler.run_until(machine.scheduler.now + 1)

@@ -51,7 +51,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_feature_works_in_layout(simulate, layout):
     faults = ["power cut", "none"] if len(LAYOUTS[layout].places) > 1 else ["power cut"]
-    result = simulate("--quick", "--layouts", layout, "--faults", *faults, module="layouts")
+    result = simulate("--quick", "--scenarios=features", "--layouts", layout, "--faults", *faults, module="layouts")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -71,7 +71,9 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
 
 
 def test_call_whose_invite_both_nodes_have_forwarded_gets_audio_and_later_calls_are_left_alone(simulate):
-    report = json.loads(simulate(module="lost_setup").stdout)
+    result = simulate(module="lost_setup")
+    assert result.returncode == 0, result.stdout + result.stderr
+    report = json.loads(result.stdout)
     assert 2 < report["longest_silence_s"] <= 2.5
     assert report["later_invites"] == [1] * 4
 
