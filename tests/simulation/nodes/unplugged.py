@@ -1,0 +1,46 @@
+"""The set-up of the simulations that unplug the active node and its relay while calls are at chosen moments."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from loadtests.reliability.ledger import audit
+from tests.simulation.nodes.__main__ import TMPFS_DIR, print_trace
+from tests.simulation.nodes.simulation import Scenario, Simulation
+from tests.support.cluster.simulated_machine import Machine
+
+FAULT_AFTER_S: Final = 6.0
+
+
+class UnpluggedSimulation(Simulation):
+    """A run whose subclass schedules the calls, `FAULT_AFTER_S` before the fault."""
+
+    def _plan_calls(self) -> None:
+        raise NotImplementedError
+
+    def _run_fault(self, name: str) -> None:
+        self._plan_calls()
+        self._wait(FAULT_AFTER_S)
+        self.network.trace(f"* fault: {name}")
+        for seconds in self._start_fault(name):
+            self._wait(seconds)
+
+
+def run_unplugged(
+    kind: type[UnpluggedSimulation], seed_count: int, is_tracing: bool
+) -> Iterator[tuple[Simulation, list[audit.Violation]]]:
+    """Run each seed, print the ledger's violations, and yield them with the simulation."""
+    machine = Machine()
+    with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as home, machine.installed(2_048):
+        for seed in range(seed_count):
+            scenario = Scenario(seed, ("active-unplugged",), False, 2, router_probes=("TCP",), has_audio=True)
+            simulation = kind(scenario, machine, Path(home), is_tracing)
+            violations = simulation.run().violations
+            for violation in violations:
+                print(f"{scenario}: {violation}: {violation.call and audit.list_silences(violation.call)}")
+                if is_tracing and violation.call:
+                    print_trace(simulation, [violation], False)
+            yield simulation, violations
