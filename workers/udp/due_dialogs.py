@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _BURST_INTERVAL_S: Final = 0.05
 _BURSTS_PER_SWEEP: Final = 16  # the last one must precede the next sweep
-_MIN_DIALOGS_PER_BURST: Final = 64  # smaller bursts would cost more wake-ups than they save delay
+_MIN_DIALOGS_PER_BURST: Final = 32  # smaller bursts would cost more wake-ups than they save delay
 _MIN_DIALOGS_PER_SLICE: Final = 16
 _MAX_DIALOGS_PER_SLICE: Final = 256
 
@@ -64,7 +64,7 @@ class DueDialogs(TimerOwner):
         share = max(ceil(waiting_count / max(self._remaining_bursts, 1)), _MIN_DIALOGS_PER_BURST)
         self._released_count += min(share, waiting_count)
         self._remaining_bursts -= 1
-        self._has_timer = share <= waiting_count
+        self._has_timer = waiting_count > 0  # a sweep reports in many small messages, which must wait too
         if self._has_timer:
             self._loop.transaction_layer.timers.start(now, _BURST_INTERVAL_S, self, 0)
         self._loop.background_steps[self] = self._run_slice

@@ -21,10 +21,10 @@ class Worker:
         self.handled: list[tuple[float, bytes]] = []
         self.due = DueDialogs(self, SimpleNamespace(prefetch=len), lambda key: self.handled.append((self.now, key)))
 
-    def report(self, count: int) -> list[bytes]:
+    def report(self, count: int, per_message: int = 64) -> list[bytes]:
         keys = [b"%d" % number for number in range(count)]
-        for start in range(0, count, 64):
-            self.due.add_routine(encode_keys(keys[start : start + 64]))
+        for start in range(0, count, per_message):
+            self.due.add_routine(encode_keys(keys[start : start + per_message]))
         return keys
 
     def run(self, seconds: float, iteration_s: float) -> None:
@@ -35,11 +35,12 @@ class Worker:
                 self.background_steps[self.due] = step
 
 
-@pytest.mark.parametrize("count", [1, 63, 64, 65, 1_300, 8_000])
-def test_a_sweep_is_handled_once_and_evenly_before_the_next(count):
+@pytest.mark.parametrize("per_message", [4, 32, 64])  # a sweep divides batches of 64 among the workers
+@pytest.mark.parametrize("count", [1, 31, 32, 33, 1_300, 8_000])
+def test_a_sweep_is_handled_once_and_evenly_before_the_next(count, per_message):
     worker = Worker()
-    keys = worker.report(count)
-    worker.report(count)
+    keys = worker.report(count, per_message)
+    worker.report(count, per_message)
     worker.run(1, 0.0005)
     assert [key for _, key in worker.handled] == keys
     assert max(Counter(at for at, _ in worker.handled).values()) <= 16
