@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from proxy.dialog.change_filter import CallChangeFilter
 from proxy.errors import LockTimeout
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
@@ -30,7 +31,6 @@ from proxy.subscriptions.site_calls import SiteCallStates
 from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCallIndex
 from proxy.versions.hlc import HybridClock
-from workers.notifier.change_filter import CallChangeFilter
 from workers.notifier.site_publisher import SiteCallPublisher
 from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_to_worker_owning_call

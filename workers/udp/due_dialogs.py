@@ -38,6 +38,7 @@ class DueDialogs(TimerOwner):
         self._released_count = 0  # of the routine dialogs, which may be handled now
         self._remaining_bursts = 0
         self._has_timer = False
+        self._next_burst_at = 0.0
         self._slice_size = _MIN_DIALOGS_PER_SLICE
 
     def add_urgent(self, key: bytes) -> None:
@@ -50,8 +51,11 @@ class DueDialogs(TimerOwner):
         for key in decode_keys(encoded_keys):
             self._routine[key] = None
         self._remaining_bursts = _BURSTS_PER_SWEEP
-        if not self._has_timer:
-            self._release_burst(self._loop.worker.now)
+        now = self._loop.worker.now
+        if not self._has_timer and now >= self._next_burst_at:
+            self._release_burst(now)
+        elif not self._has_timer:  # a sweep reports in many small messages
+            self._start_timer(now)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Release the next burst. The slices grow while a busy worker does not finish its bursts in time."""
@@ -64,10 +68,14 @@ class DueDialogs(TimerOwner):
         share = max(ceil(waiting_count / max(self._remaining_bursts, 1)), _MIN_DIALOGS_PER_BURST)
         self._released_count += min(share, waiting_count)
         self._remaining_bursts -= 1
-        self._has_timer = waiting_count > 0  # a sweep reports in many small messages, which must wait too
-        if self._has_timer:
-            self._loop.transaction_layer.timers.start(now, _BURST_INTERVAL_S, self, 0)
+        self._has_timer, self._next_burst_at = False, now + _BURST_INTERVAL_S
+        if share <= waiting_count:
+            self._start_timer(now)
         self._loop.background_steps[self] = self._run_slice
+
+    def _start_timer(self, now: float) -> None:
+        self._has_timer = True
+        self._loop.transaction_layer.timers.start(now, _BURST_INTERVAL_S, self, 0)
 
     def _run_slice(self) -> bool:
         keys: list[bytes] = []

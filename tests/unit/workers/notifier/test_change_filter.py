@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.dialog.change_filter import CallChangeFilter
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.last_seen import store_last_seen
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import WALL_MS, in_dialog_request, invite, response
-from workers.notifier.change_filter import CallChangeFilter
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.settings.sections import Config
 
