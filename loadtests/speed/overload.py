@@ -1,6 +1,6 @@
 """Overload test: goodput, latency and prioritisation above the server's capacity.
 
-    python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--kamailio] [--untimed]
+    python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us 100] [--kamailio] [--untimed]
 
 The server gets half of the CPUs and the generator the other half. First the capacity is measured
 with REGISTER refreshes and calls (one in five), sent as fast as the server responds. Then `factor`
@@ -10,7 +10,8 @@ capacity for ten seconds. Goodput weights a call by its measured cost relative t
 The server responds late until it has found the overload to be sustained. So the latency limit applies to
 `settled_*_p99_ms`, which leave out the first five seconds; `setup_p99_ms` and `refresh_p99_ms` include them.
 
-`--policy-us` makes the policy burn that much CPU time per new request. `--untimed` checks only what
+`--policy-us` makes the policy burn that much CPU time per new request, as authentication and routing do. With 0,
+the generator needs more cores than the server to offer the load. `--untimed` checks only what
 does not depend on timing and measures nothing: it offers a `--rate` that is certainly too high
 until more than `--least` calls and refreshes have completed.
 
@@ -42,7 +43,9 @@ CALL_DURATION_S: Final = 2
 # operations in flight: enough to saturate, too few for a standing queue
 _OPERATIONS_IN_FLIGHT: Final = 128
 _SLOW_POLICY_OPERATIONS_IN_FLIGHT: Final = 16  # window with a slow policy
-_MIN_GOODPUT_RATIO: Final = 0.9
+# At twice the capacity, each served request comes with a rejected one. Reading that and sending its 503 takes about
+# a tenth of the CPU time with the default `--policy-us`. The limit allows twice as much.
+_MIN_GOODPUT_RATIO: Final = 0.8
 _MAX_P99_LATENCY_MS: Final = 100.0
 _MAX_RECOVERY_S: Final = 5.0
 MAX_MEMORY_GROWTH_BYTES: Final = 32 << 20
@@ -288,7 +291,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
 
 def main() -> int:
     parser = build_option_parser(
-        __doc__, seconds=120.0, factor=2.0, policy_us=0, least=0, source=(PROJECT_ROOT, "compiled source tree to run")
+        __doc__, seconds=120.0, factor=2.0, policy_us=100, least=0, source=(PROJECT_ROOT, "compiled source tree to run")
     )
     parser.add_argument("--rate", type=float, help="operations per second instead of a factor")
     parser.add_argument("--untimed", action="store_true")
