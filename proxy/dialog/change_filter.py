@@ -16,7 +16,7 @@ class CallChangeFilter:
         self._fingerprints: dict[bytes, int] = {}
 
     def clear(self) -> None:
-        """Let the next change of each call pass."""
+        """Forget all fingerprints, so that the next write to each call counts as a change."""
         self._fingerprints.clear()
 
     def has_changed(self, key: bytes, record: bytes | None) -> bool:

@@ -20,7 +20,7 @@ _SLICE_INTERVAL_S: Final = 0.01
 def resume_calls_soon(worker: WorkerContext, flags: int, is_own_call_id_hash: Callable[[int], bool]) -> None:
     """Report each of this worker's live calls that has one of the dialog `flags` to the `CallObserver`s.
 
-    The table is scanned in slices, so that the worker goes on routing.
+    The table is scanned in slices, between which the worker routes messages.
     """
     legs, timers = worker.features[Legs], worker.transaction_layer.timers
 
