@@ -42,7 +42,7 @@ class EventLog(Protocol):
     def add_to_event_history(self, event: HistoryEvent) -> None:
         """Add a registration or call event to the event history that operators can query."""
 
-    def admit_event_in_overload(self, cause: bytes, second: int) -> bool:
+    def admit_event_in_overload(self, cause: bytes, now: float) -> bool:
         """Return True if a rejection may be added to the history. Otherwise only count it, under its cause."""
 
     def is_level_enabled(self, level: str) -> bool:

@@ -29,7 +29,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
     if request.method not in ("INVITE", "REGISTER"):
         return
     cause = cdr_fields.get(CAUSE_FIELD) or default_cause(cdr_fields.get(b"refuser", b""), status)
-    if worker.load_shedder.shed_fraction and not worker.log.admit_event_in_overload(cause, worker.wall):
+    if worker.load_shedder.shed_fraction and not worker.log.admit_event_in_overload(cause, worker.now):
         return
     message = request.message
     is_call = request.method == "INVITE"

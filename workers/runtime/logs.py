@@ -44,7 +44,8 @@ LogLineWriter = Callable[[bytes], bool]
 class LogRateLimiter:
     """Limits how many log lines each event may write per period, and counts the suppressed ones."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit: int = RATE_LIMIT_LINES_PER_PERIOD, period_s: float = RATE_LIMIT_PERIOD_S) -> None:
+        self._limit, self._period_s = limit, period_s
         self._counts_by_event: dict[str, list[float]] = {}
 
     def admit_line(self, event: str, now: float) -> int:
@@ -59,11 +60,11 @@ class LogRateLimiter:
                 self._counts_by_event.clear()
             self._counts_by_event[event] = [now, 1, 0]
             return 0
-        if now - entry[0] >= RATE_LIMIT_PERIOD_S:
+        if now - entry[0] >= self._period_s:
             suppressed = int(entry[2])
             entry[:] = [now, 1, 0]
             return suppressed
-        if entry[1] >= RATE_LIMIT_LINES_PER_PERIOD:
+        if entry[1] >= self._limit:
             entry[2] += 1
             return -1
         entry[1] += 1
@@ -99,7 +100,7 @@ class Log:
         # called for each event that has a cause, even if the history is disabled
         self.on_failure: Callable[[HistoryEvent], None] = lambda _: None
         self.on_failure_omitted: Callable[[bytes], None] = lambda _: None  # called with the cause
-        self._overloaded_second = self._overloaded_event_count = 0
+        self._overload_limiter = LogRateLimiter(MAX_EVENTS_PER_OVERLOADED_SECOND, 1.0)
 
     # -- event history ----------------------------------------------------------------------------
 
@@ -117,17 +118,14 @@ class Log:
         return self._event_history_queue is not None
 
     def add_to_event_history(self, event: HistoryEvent) -> None:
-        """Queue an event, such as a registration, for the event history and for the webhook."""
+        """Queue an event, such as a registration, that the history and the webhook will receive."""
         if event.cause:
             self.on_failure(event)
         self.add_encoded_history_event(event.encode())
 
-    def admit_event_in_overload(self, cause: bytes, second: int) -> bool:
+    def admit_event_in_overload(self, cause: bytes, now: float) -> bool:
         """Return True if a rejection may be added to the history. Otherwise only count it, under its cause."""
-        if second != self._overloaded_second:
-            self._overloaded_second, self._overloaded_event_count = second, 0
-        self._overloaded_event_count += 1
-        if self._overloaded_event_count <= MAX_EVENTS_PER_OVERLOADED_SECOND:
+        if self._overload_limiter.admit_line("rejection", now) >= 0:
             return True
         self.on_failure_omitted(cause)
         if self._event_history_queue is not None:

@@ -63,7 +63,7 @@ class RecordingLog:
         self.history_events: list[HistoryEvent] = []  # for the history
         self.events: list[tuple[str, str, dict[str, object]]] = []
 
-    def admit_event_in_overload(self, cause: bytes, second: int) -> bool:
+    def admit_event_in_overload(self, cause: bytes, now: float) -> bool:
         """Return True, because a test should see every event."""
         return True
 
