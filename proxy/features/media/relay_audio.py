@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 MIN_SILENT_CALLS: Final = 4
 MIN_SILENCE_MS: Final = 3_000
 PROOF_LIFETIME_MS: Final = 300_000  # then new calls try the relay again
-_MIN_PACKETS_OF_AUDIO: Final = 10  # quiet parties send a few at the answer, so such calls all seem to stop together
+MIN_PACKETS_AS_PROOF: Final = 5  # of one party's audio; a muted phone may send a few to open its NAT
 _SUSPICION_LIFETIME_MS: Final = 10_000
 _TRIAL_INTERVALS_MS: Final = (3_000, 6_000, 15_000, 60_000, 300_000)  # the last one is repeated
 _AUDIO_MEMORY_MS: Final = 600_000
@@ -77,7 +77,8 @@ class RelayAudioWatch:
             return False
         # A failure stops all calls together. Calls without any packet mean nothing where no call has any.
         has_stopped = activity.last_packet_at >= newest - 1 > 0 if activity.packets else self._has_any_relay_audio()
-        has_only_opened_nat = 0 < activity.packets < _MIN_PACKETS_OF_AUDIO
+        # Quiet parties send a few packets at the answer, so such calls all seem to stop together.
+        has_only_opened_nat = 0 < activity.packets < 2 * MIN_PACKETS_AS_PROOF
         is_silent = silent_ms >= MIN_SILENCE_MS and has_stopped and not has_only_opened_nat and should_talk()
         if is_silent:
             self._count_silent_call(relay_name, row, key)

@@ -8,6 +8,7 @@ from typing import Final
 from proxy.dialog.dialog import Dialog
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.move_state import NO_AUDIO_AT_RELAY, MediaMove, put_missing_audio
+from proxy.features.media.relay_audio import MIN_PACKETS_AS_PROOF
 from proxy.features.media.rtp_activity import PartyActivity
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.party_audio import Activities, PartyAudio, query_parties
@@ -21,7 +22,6 @@ _EARLY_CHECK_S: Final = 0.25  # for a party that is likely to need a remedy
 _INTERVAL_S: Final = 1.0
 _REPEAT_OFFER_AFTER_S: Final = 2.0  # by then, an ICE or DTLS handshake has had its time
 _DURATION_S: Final = 5.0
-_MIN_PACKETS_AS_PROOF: Final = 5  # a muted phone may send a few to open its NAT
 
 
 class AudioCheck(TimerOwner):
@@ -58,7 +58,7 @@ class AudioCheck(TimerOwner):
             return
         audios = [PartyAudio(conversation, party) for party in conversation.parties]
         most_packets = max(sent.packets if sent else 0 for sent in activities)
-        if self._move.cause == NO_AUDIO_AT_RELAY and most_packets >= _MIN_PACKETS_AS_PROOF:
+        if self._move.cause == NO_AUDIO_AT_RELAY and most_packets >= MIN_PACKETS_AS_PROOF:
             self._media.relay_client.liveness.audio.on_audio_elsewhere(self._move.source.decode("utf-8", "replace"))
         silent = {
             index: sent.is_undecryptable
@@ -81,7 +81,7 @@ class AudioCheck(TimerOwner):
     def _has_stalled(self, index: int, sent: PartyActivity, audio: PartyAudio) -> bool:
         """Return True until more than a first few packets arrive. A party may then latch on to the old relay."""
         has_continued = 0 < self._packets[index] < sent.packets
-        return audio.should_send and sent.packets < _MIN_PACKETS_AS_PROOF and not has_continued
+        return audio.should_send and sent.packets < MIN_PACKETS_AS_PROOF and not has_continued
 
     def _choose_remedy(
         self, audio: PartyAudio, is_undecryptable: bool, does_peer_send: bool
