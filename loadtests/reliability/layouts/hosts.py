@@ -22,7 +22,6 @@ from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.layouts.processes import ProcessDeployment
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.agent import DOMAIN
-from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 
 MANAGERS: Final = ("keepalived", "pacemaker")
 _BINARY: Final = Path(sys.executable).parent / "sipherd"
@@ -133,8 +132,8 @@ class HostDeployment(ProcessDeployment):
 
     def read_cdrs(self) -> list[audit.Cdr]:
         """Return the CDRs; after a fault, as `sipherd cdr merge` leaves them."""
-        cdrs = sorted(super().read_cdrs(), key=rank_duplicate_cdr)
-        return [*{call_key_of_cdr(cdr): cdr for cdr in cdrs}.values()] if self.probes else cdrs
+        cdrs = super().read_cdrs()
+        return audit.merge_cdrs(cdrs) if self.probes else cdrs
 
     async def strike(self, action: Callable[[HostDeployment, int], object], is_site_lost: bool = False) -> None:
         """Apply an action to the last place's active node, and wait until the outage is over."""

@@ -73,8 +73,8 @@ def audit_traffic(
         recoveries: The periods after the loss of a media relay, in which calls with RTP may be silent.
     """
     all_cdrs, cdrs = read_cdrs(cdr_files), defaultdict(list)
-    merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(all_cdrs, key=rank_duplicate_cdr)}
-    for cdr in merged.values():
+    merged = merge_cdrs(all_cdrs)
+    for cdr in merged:
         cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
     violations, permitted_failures = [], 0
     for call in traffic.calls.values():
@@ -230,6 +230,11 @@ def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) 
 
 def _summarize_cdr(cdr: Cdr) -> str:
     return " ".join(str(cdr[name]) for name in ("did", "code", "duration", "reason", "gateways"))
+
+
+def merge_cdrs(cdrs: Iterable[Cdr]) -> list[Cdr]:
+    """Return one CDR per call, as `sipherd cdr merge` chooses it."""
+    return [*{call_key_of_cdr(cdr): cdr for cdr in sorted(cdrs, key=rank_duplicate_cdr)}.values()]
 
 
 def read_cdrs(paths: Iterable[Path]) -> list[Cdr]:
