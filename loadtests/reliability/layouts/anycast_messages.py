@@ -134,7 +134,7 @@ async def cancel_during_policy(case: Case) -> None:
 
 
 async def send_message_twice(case: Case) -> None:
-    """The same MESSAGE reaches two nodes before either has responded."""
+    """Send one MESSAGE to two nodes before either has responded."""
     phone, desk = await case.phone(0), await case.phone(1)
     softphone = await case.phone(1, desk.user)
     desk.retransmits = softphone.retransmits = True

@@ -104,7 +104,7 @@ class Case:
         return caller.dial(number, DOMAIN if caller.role == "phone" else caller.server, headers)
 
     async def ring(self, headers: str = "") -> tuple[Leg, Leg]:
-        """Let one new phone call another until it hears the ringing; return the caller's and the callee's leg."""
+        """Call one new phone from another and wait for the 180; return the caller's and the callee's leg."""
         phone, other = await self.phone(0), await self.phone(1)
         caller = self.dial(phone, other.user, headers)
         await expect("the 180", partial(phone.find_received, 180, caller))

@@ -23,7 +23,7 @@ class Fault(NamedTuple):
     # tells from a scenario's state and its parties' places whether it must continue after its checkpoint
     preserves: Callable[[Layout, str, Sequence[int]], bool]
     needs_real_processes: bool = False
-    is_repaired_mid_call: bool = False  # the cases go on after the fault, but talk and hang up after the repair
+    is_repaired_mid_call: bool = False  # the cases continue after the fault, but talk and hang up after the repair
 
 
 def _find_successor(deployment: Deployment) -> int:

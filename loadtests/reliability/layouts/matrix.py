@@ -164,7 +164,7 @@ class Matrix:
         case.is_done = True
 
     async def _finish(self, wave: dict[Case, Scenario]) -> None:
-        """Wait until each case has ended, or needs the repair to go on."""
+        """Wait until each case has ended, or is waiting for the repair."""
 
         def is_idle(case: Case) -> bool:
             return case.is_done or (case.awaits_repair and case.is_repair_pending)

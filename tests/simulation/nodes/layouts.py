@@ -45,7 +45,7 @@ _SETTINGS: Final = {
 
 
 class SimulatedDeployment(Deployment):
-    """The nodes of a layout in this process. SQLite stands in for a shared database."""
+    """The nodes of a layout in this process. A shared database is simulated with SQLite."""
 
     def __init__(self, layout: Layout, directory: Path, machine: Machine, seed: int, user_count: int) -> None:
         machine.reset(seed)
