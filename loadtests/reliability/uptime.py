@@ -1,15 +1,18 @@
-"""Runs the two nodes of docs/provider.md for a long time, with a policy that makes reference cycles.
+"""Runs the two nodes of docs/provider.md for a long time, with faults and a policy that makes reference cycles.
 
-    python -m loadtests.reliability.uptime [--minutes 60] [--rate 6] [--faults move,workers]
+    python -m loadtests.reliability.uptime [--minutes 120] [--rate 4] [--interval 180] [--faults move,workers]
 
-The calls and the checks are those of `loadtests.reliability.ledger` (requires root). Each call also awaits a task, and
-is signed with STIR/SHAKEN. The standby is reloaded every five minutes. The active node is reloaded only once, so that
-its workers grow old. The report has each role's private memory in MiB
-at the start, after three quarters of the time and at the end. The ledger's `--faults` follow,
-each for as long. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill during
-the first 18,000 calls. A shorter run therefore looks like a leak.
+The calls, faults and checks are those of `loadtests.reliability.ledger --keepalived` (requires root). Each call also
+awaits a task, and is signed with STIR/SHAKEN. Every `--interval` seconds the next of the faults is injected, and
+node 2 is reloaded. Node 1 serves between the faults, and its processes must grow old: it is reloaded only once, and a
+fault that replaces processes hits node 2, to which the virtual IP is moved first.
 
-Exit status: 1 if a check fails, a process was replaced or one has grown by 4 MiB in the last quarter.
+The report has each role's private memory in MiB and its descriptors: after the first interval, after three quarters of
+the time and at the end. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill
+during the first 18,000 calls. A shorter run therefore looks like a leak.
+
+Exit status: 1 if a check fails, or if a process of node 1 was replaced, has grown by 4 MiB in the last quarter, or
+ends with more descriptors than it ever had in the first half.
 """
 
 from __future__ import annotations
@@ -21,19 +24,25 @@ import signal
 import sys
 import time
 from contextlib import ExitStack
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import NamespaceNetwork
+from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.machine.shaken_pki import CertificateRepository, issue_ca_certificate, issue_signer_certificate
-from loadtests.reliability.ledger.__main__ import INJECTOR_BY_FAULT_NAME, run_load_test
+from loadtests.reliability.ledger.__main__ import inject_fault, run_calls
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
 from loadtests.reliability.ledger.setup import replace_patterns
 from loadtests.reliability.ledger.traffic import PHONES_IP
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import MEGABYTE, ResourceSample, take_sample
 
-_RELOAD_INTERVAL_S: Final = 300
+_DEFAULT_FAULTS: Final = (
+    "kill,relay-crash,workers,split,restart,pause,reload,relay-cut,drain,isolate,spool,relay-restart"
+)
+_FAULTS_THAT_REPLACE_PROCESSES: Final = ("kill", "workers", "restart", "reload", "drain")
+_FAULT_S: Final = 8.0
 _MAX_GROWTH_MB: Final = 4
 _STATISTICS: Final = ("sipherd:restarts", "sipherd:reloads", "sipherd:stir_signed")
 # The saved exception ties the handler's frame, which lives as long as the call rings, into a cycle.
@@ -68,6 +77,8 @@ class _ExtendedPair(ActiveStandbyPair):
     def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool, relays: str) -> None:
         super().__init__(network, directory, uses_keepalived, relays)
         self._cleanup = ExitStack()
+        with network.enter_namespace(PHONES_NAMESPACE):  # the phones' SIP ports count up through the usual range
+            Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("1024 9999")
 
     def configure(self) -> None:
         super().configure()
@@ -89,47 +100,74 @@ class _ExtendedPair(ActiveStandbyPair):
         self._cleanup.close()
 
 
-def _largest_memory_mb(sample: ResourceSample, role: str) -> float:
-    """Return the memory of the largest process of a role. Workers get new numbers in a reload."""
-    sizes = [size for title, size in sample.memory_by_process.items() if title.startswith(role)]
-    return round(max(sizes, default=0) / MEGABYTE, 1)
+def _make_active(pair: ActiveStandbyPair, index: int) -> None:
+    if pair.active_node is not pair.nodes[index]:
+        inject_fault(pair, "move", _FAULT_S)
+
+
+def _age(pair: ActiveStandbyPair, args: argparse.Namespace, samples: list[list[ResourceSample]]) -> None:
+    """Inject a fault, reload and take a sample of each node, once per interval."""
+    started_at, faults = time.monotonic(), cycle(args.faults.split(","))
+    for number in range(1, max(2, round(60 * args.minutes / args.interval)) + 1):
+        fault = next(faults)
+        _make_active(pair, fault in _FAULTS_THAT_REPLACE_PROCESSES)
+        inject_fault(pair, fault, _FAULT_S)
+        _make_active(pair, 0)
+        for node in pair.nodes if number == 1 else pair.nodes[1:]:
+            os.kill(node.pid, signal.SIGHUP)
+        inject_fault(pair, "calm", max(_FAULT_S, started_at + number * args.interval - time.monotonic()))
+        for node, series in zip(pair.nodes, samples, strict=True):
+            series.append(take_sample(node, time.monotonic() - started_at, _STATISTICS))
+            print(node.node_number, series[-1], file=sys.stderr, flush=True)
+
+
+def _list_by_role(values: list[dict[str, int]]) -> dict[str, list[int]]:
+    """Return the series of each role's largest value. Workers get new numbers in a reload."""
+    return {
+        role.removeprefix("sipherd: "): [
+            max((value for title, value in sample.items() if title.startswith(role)), default=0) for sample in values
+        ]
+        for role in sorted({title.rstrip(" 0123456789") for title in values[-1]})
+    }
+
+
+def _summarize(series: list[ResourceSample]) -> LoadTestJsonReport:
+    """Return a node's memory and descriptors at three moments, and the roles that have grown."""
+    memory = _list_by_role([sample.memory_by_process for sample in series])
+    descriptors = _list_by_role([sample.open_fds_by_process for sample in series])
+    settled = len(series) * 3 // 4 - 1
+    return {
+        "restarts": series[-1].metrics["sipherd:restarts"],
+        "memory_mb": {role: [round(x[i] / MEGABYTE, 1) for i in (0, settled, -1)] for role, x in memory.items()},
+        "descriptors": {role: [x[i] for i in (0, settled, -1)] for role, x in descriptors.items()},
+        "grown": [
+            role
+            for role, sizes in memory.items()
+            if sizes[-1] - sizes[settled] >= _MAX_GROWTH_MB * MEGABYTE
+            or descriptors[role][-1] > max(descriptors[role][: len(series) // 2])
+        ],
+    }
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
-    samples: dict[int, list[ResourceSample]] = {}
-
-    def age(pair: ActiveStandbyPair, seconds: float) -> None:
-        rounds = max(2, round(seconds / _RELOAD_INTERVAL_S))
-        for number in range(1, rounds + 1):
-            for node in pair.nodes if number == 1 else [pair.standby_node]:
-                os.kill(node.pid, signal.SIGHUP)
-            time.sleep(seconds / rounds)
-            for node in pair.nodes:
-                sample = take_sample(node, number * seconds / rounds, _STATISTICS)
-                samples.setdefault(node.node_number, []).append(sample)
-                print(node.node_number, sample.metrics, sample.memory_by_process, file=sys.stderr, flush=True)
-                assert sample.metrics["sipherd:reloads"] == (1 if node is pair.active_node else number), node.log
-
+    samples: list[list[ResourceSample]] = [[], []]
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
-    INJECTOR_BY_FAULT_NAME["age"] = age
-    args.faults, args.seconds, args.keepalived = f"age,{args.faults}".rstrip(","), 60 * args.minutes, False
-    args.first = None
-    report, has_passed = run_load_test(args, directory, _ExtendedPair)
-    memory = {
-        f"node {node} {title.removeprefix('sipherd: ')}": [
-            _largest_memory_mb(series[index], title) for index in (0, len(series) * 3 // 4 - 1, -1)
-        ]
-        for node, series in samples.items()
-        for title in sorted({title.rstrip(" 0123456789") for title in series[-1].memory_by_process})
-    }
-    restarts = sum(series[-1].metrics["sipherd:restarts"] for series in samples.values())
-    is_flat = all(end - settled < _MAX_GROWTH_MB for _, settled, end in memory.values())
-    return {**report, "restarts": restarts, "memory_mb": memory}, has_passed and is_flat and not restarts
+    args.keepalived, args.first = True, None
+    age = partial(_age, args=args, samples=samples)
+    report, has_passed = run_calls(args, directory, age, 60 * args.minutes, _ExtendedPair)
+    old, young = map(_summarize, samples)
+    return {**report, "node 1": old, "node 2": young}, has_passed and not old["grown"] and not old["restarts"]
 
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__, minutes=60.0, rate=(6.0, "calls per second"), faults="", relays="shared", seed=1
+        __doc__,
+        minutes=120.0,
+        rate=(4.0, "calls per second"),
+        interval=(180.0, "seconds from one fault to the next"),
+        faults=(_DEFAULT_FAULTS, "the faults, which are repeated in this order; `calm` for none"),
+        relays="shared",
+        seed=1,
     )
     sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

@@ -13,8 +13,9 @@ Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (wo
 (graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain),
 spool (unwritable CDR file), relay-restart, relay-crash and relay-cut (only its control link fails).
 A call may fail only in a split brain, or if it changed in the last
-moment before its node was cut off. The report lists those calls as "excused": they do not fail the
-test.
+moment before its node was cut off. The report counts those calls as "excused": they do not fail the
+test. "harmed" lists every call that went wrong with the faults that it met, and "silence_by_fault" counts
+the calls that were silent for more than half a second.
 
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
@@ -37,7 +38,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
-from loadtests.reliability.ledger import audit
+from loadtests.reliability.ledger import audit, harm
 from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
@@ -46,7 +47,7 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 _DEFAULT_FAULTS: Final = (
     "calm,move,workers,pause,restart,reload,kill,isolate,drain,spool,wipe,split,relay-restart,relay-crash,relay-cut"
 )
-INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], None]]] = {
+_INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], None]]] = {
     "calm": ActiveStandbyPair.run_without_fault,
     "move": ActiveStandbyPair.inject_virtual_ip_move,
     "kill": ActiveStandbyPair.inject_power_loss,
@@ -70,18 +71,33 @@ _PHONE_NUMBERS_PER_CALL: Final = 3
 _MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
 
 
-def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) -> None:
-    """Inject the faults one after another, and let the nodes recover in between."""
-    for name in names:
-        print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}", file=sys.stderr, flush=True)
-        INJECTOR_BY_FAULT_NAME[name](pair, seconds)
-        pair.wait_until_healthy_with_one_active_node()
+def inject_fault(pair: ActiveStandbyPair, name: str, seconds: float) -> None:
+    """Inject a fault, and wait until the nodes have recovered."""
+    print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {name}", file=sys.stderr, flush=True)
+    pair.fault_log.append((time.monotonic(), name))
+    _INJECTOR_BY_FAULT_NAME[name](pair, seconds)
+    pair.wait_until_healthy_with_one_active_node()
 
 
-def run_load_test(
-    args: argparse.Namespace, directory: Path, pair_class: type[ActiveStandbyPair] = ActiveStandbyPair
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+    """Inject `args.faults` one after another. Return the report and whether the test passed."""
+    names = args.faults.split(",")
+
+    def inject(pair: ActiveStandbyPair) -> None:
+        for name in names:
+            inject_fault(pair, name, args.seconds)
+
+    return run_calls(args, directory, inject, len(names) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S))
+
+
+def run_calls(
+    args: argparse.Namespace,
+    directory: Path,
+    inject: Callable[[ActiveStandbyPair], None],
+    longest_s: float,
+    pair_class: type[ActiveStandbyPair] = ActiveStandbyPair,
 ) -> tuple[LoadTestJsonReport, bool]:
-    longest_s = (args.faults.count(",") + 1) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
+    """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether all is well."""
     with (
         NamespaceNetwork() as network,
         closing(pair_class(network, directory, args.keepalived, args.relays)) as pair,
@@ -92,20 +108,21 @@ def run_load_test(
             node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
         agent_network.run_during(lambda: pair.start(users))  # the carriers must respond to health checks
-        inject = partial(_inject_faults, pair, args.faults.split(","), args.seconds)
-        place_calls(agent_network, pair, args.rate, random.Random(args.seed), inject)
+        place_calls(agent_network, pair, args.rate, random.Random(args.seed), partial(inject, pair))
         verdict = audit_calls(agent_network, pair)
         problems = [*map(str, verdict.violations), *find_leftover_call_state(pair.nodes)]
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
-    agent_network.print_traces(verdict.violations)
+    agent_network.print_traces(verdict.violations + verdict.excused)
     calls = agent_network.traffic.calls.values()
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
         "longest_silence_s": round(max(map(audit.measure_silence_s, calls)), 1),
-        "excused": verdict.permitted_call_failure_count,
+        "silence_by_fault": harm.summarize_silence(calls, pair.fault_log),
+        "excused": len(verdict.excused),
+        "harmed": [harm.describe_with_cause(x, pair.fault_log) for x in verdict.violations + verdict.excused],
         "superseded_cdrs": verdict.cdrs_dropped_by_merge,
         "violations": Counter(violation.text.partition(":")[0] for violation in verdict.violations),
         "problems": problems[:20],

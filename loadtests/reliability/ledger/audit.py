@@ -19,7 +19,7 @@ _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 _MAX_FAILOVER_DELAY_S: Final = 10.0
 _CDR_DURATION_TOLERANCE_S: Final = 1.0
 _MISSING_CDR_VIOLATION_TEXT: Final = "CDR missing"
-_MAX_OTHER_SILENCE_S: Final = 0.5  # at ten packets per second: the start and the end of a call, and one move
+MAX_OTHER_SILENCE_S: Final = 0.5  # at ten packets per second: the start and the end of a call, and one move
 _MAX_REMEDY_S: Final = 3.0  # for each recovery, until a further offer has cured a habit
 _MAX_UNEXPLAINED_S: Final = 6.0  # the server names a silent party after five seconds
 
@@ -44,7 +44,7 @@ class AuditResult(NamedTuple):
     """The result of comparing the test calls with their planned outcomes and their CDRs."""
 
     violations: list[Violation]
-    permitted_call_failure_count: int  # calls that went wrong in a way that the manual allows
+    excused: list[Violation]  # one for each call that went wrong in a way that the manual allows
     cdrs_dropped_by_merge: int  # CDRs that `sipherd cdr merge` drops in favour of a different one
 
     @property
@@ -76,7 +76,7 @@ def audit_traffic(
     merged = merge_cdrs(all_cdrs)
     for cdr in merged:
         cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
-    violations, permitted_failures = [], 0
+    violations, excused = [], []
     for call in traffic.calls.values():
         original_call = call.call_before_transfer or call
         has_failed = any(
@@ -89,16 +89,18 @@ def audit_traffic(
         cdr_faults = [*_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))]
         faults = call_faults + cdr_faults
         if faults and had_replication_outage(original_call):
-            faults, permitted_failures = [], permitted_failures + 1
+            excused.append(Violation("; ".join(faults), call))
+            faults = []
         elif call_faults and was_in_split_brain(original_call):
-            faults, permitted_failures = cdr_faults, permitted_failures + 1
+            excused.append(Violation("; ".join(call_faults), call))
+            faults = cdr_faults
         violations += [Violation(text, call) for text in faults]
-    return AuditResult(violations, permitted_failures, len(all_cdrs) - len(merged))
+    return AuditResult(violations, excused, len(all_cdrs) - len(merged))
 
 
 def _allow_silence_s(call: Call, cdrs: Sequence[Cdr], recovery_count: int) -> float:
     if call.habit is Habit.NONE or not recovery_count:
-        return _MAX_OTHER_SILENCE_S
+        return MAX_OTHER_SILENCE_S
     if call.habit.can_move:
         return _MAX_REMEDY_S * recovery_count
     silence_s = measure_silence_s(call)

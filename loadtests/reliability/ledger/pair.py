@@ -25,6 +25,7 @@ from workers.storage.setup import create_tables
 _PAUSE_S: Final = 2.0
 ROUTER_IP: Final = "192.0.2.1"
 _NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
+_MIN_USERS_COPIED_PER_S: Final = 300
 
 
 class HighAvailabilityNode(Sipherd):
@@ -67,9 +68,9 @@ class HighAvailabilityNode(Sipherd):
     def server_command_line(self) -> list[str]:
         return self.network.command_in_namespace(self.node_number, super().server_command_line())
 
-    def wait_until_healthy(self) -> None:
+    def wait_until_healthy(self, timeout_s: float = _NODE_STATE_CHANGE_TIMEOUT_S) -> None:
         """Wait until the node's health check reports that it handles requests and is synchronised."""
-        if not wait_until(lambda: self._health() is HealthStatus.SERVING, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2):
+        if not wait_until(lambda: self._health() is HealthStatus.SERVING, timeout_s, 0.2):
             raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 
     def _health(self) -> HealthStatus:
@@ -163,6 +164,7 @@ class ActiveStandbyPair:
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
         self.relay_loss_times: list[float] = []
+        self.fault_log: list[tuple[float, str]] = []  # when each fault began, and its name
 
     def configure(self) -> None:
         """Write the files of both servers."""
@@ -177,7 +179,7 @@ class ActiveStandbyPair:
             self._boot(node)
         if not self._uses_keepalived:
             self._move_virtual_ip_to(self.active_node)
-        self.wait_until_healthy_with_one_active_node()
+        self.wait_until_healthy_with_one_active_node(_NODE_STATE_CHANGE_TIMEOUT_S + users / _MIN_USERS_COPIED_PER_S)
 
     def close(self) -> None:
         """Kill every process of both nodes."""
@@ -186,12 +188,12 @@ class ActiveStandbyPair:
             node.kill_all_processes()
             node.relay.kill()
 
-    def wait_until_healthy_with_one_active_node(self) -> None:
+    def wait_until_healthy_with_one_active_node(self, timeout_s: float = _NODE_STATE_CHANGE_TIMEOUT_S) -> None:
         """Wait until both nodes are healthy and exactly one has the virtual IP."""
         for _ in range(2):  # the second pass notices users that are still being copied
             time.sleep(1.0)
             for node in self.nodes:
-                node.wait_until_healthy()
+                node.wait_until_healthy(timeout_s)
         if not wait_until(lambda: sum(x.has_virtual_ip for x in self.nodes) == 1, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2):
             raise ServerFailed("the virtual IP is not on exactly one node")
         self.active_node, self.standby_node = sorted(self.nodes, key=lambda node: not node.has_virtual_ip)
