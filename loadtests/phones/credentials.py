@@ -14,8 +14,8 @@ _DIGEST_PARAM_PATTERN = re.compile(r'(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+
 class Credentials:
     """A phone's digest credentials (RFC 8760): SHA-256 or MD5, with qop=auth."""
 
-    def __init__(self, user: str, password: str) -> None:
-        self.user, self.password = user, password
+    def __init__(self, user: str, password: str, algorithms: tuple[str, ...] = ("SHA-256", "MD5")) -> None:
+        self.user, self.password, self.algorithms = user, password, algorithms
         self.challenge: dict[str, str] = {}
         self.nonce_count = 0
         self.header_name = "Authorization"
@@ -32,7 +32,7 @@ class Credentials:
         for value in response.header_values("proxy-authenticate" if is_proxy else "www-authenticate"):
             scheme, _, rest = value.partition(" ")
             params = {key.lower(): quoted or unquoted for key, quoted, unquoted in _DIGEST_PARAM_PATTERN.findall(rest)}
-            if scheme.lower() == "digest" and params.get("algorithm", "MD5") in _HASH_FUNCTION_BY_ALGORITHM:
+            if scheme.lower() == "digest" and params.get("algorithm", "MD5") in self.algorithms:
                 supported.append(params)
         if supported:
             self.challenge, self.nonce_count = supported[challenge_index % len(supported)], 0

@@ -19,8 +19,6 @@ PASSWORD: Final = "ledger"
 TIMEOUT_PSEUDO_STATUS: Final = 1  # pseudo status: no final response arrived
 _MAX_DIGEST_CHALLENGES: Final = 3
 _GLARE_DELAY_S: Final = 2.1
-# Without REFER, the server carries out transfers itself.
-_ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
 _CHALLENGE_HEADER: Final = 'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
 
 Address = tuple[str, int]
@@ -36,7 +34,7 @@ class Leg:
     from_header: str  # the From header of this side's requests
     to_header: str
     remote_target: str
-    started_at: float
+    started_at: float = 0.0
     route_set: list[str] = field(default_factory=list)
     local_cseq: int = 0
     remote_cseq: int = 0
@@ -68,7 +66,16 @@ class Leg:
     @property
     def sdp(self) -> str:
         """This side's offer or answer."""
-        return SAMPLE_AUDIO_SDP if self.audio is None else self.audio.sdp
+        return self.agent.sdp if self.audio is None else self.audio.sdp
+
+    def establish_dialog(self, response: ReceivedSipMessage) -> None:
+        """Store the remote tag, route set and target of the response that creates the dialog (RFC 3261 §12.1.2)."""
+        self.to_header, self.route_set = response.get("to"), response.route[::-1]
+        self.remote_target = response.contact_uri or self.remote_target
+
+    def refresh_target(self, message: ReceivedSipMessage) -> None:
+        """Store the Contact of a re-INVITE or of its 2xx (RFC 3261 §12.2)."""
+        self.remote_target = message.contact_uri or self.remote_target
 
     def apply_sdp(self, message: ReceivedSipMessage) -> None:
         """Send the leg's RTP to the address in a message's SDP, if it has one."""
@@ -99,6 +106,11 @@ class UserAgent:
     """A simulated SIP user agent (a phone, a carrier or a voicemail server) that sends all its
     requests to one proxy.
     """
+
+    # Without REFER, the server carries out transfers itself.
+    allow_header = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
+    sdp = SAMPLE_AUDIO_SDP  # of the legs without RTP
+    leg_class = Leg
 
     def __init__(
         self, role: str, user: str, address: Address, scheduler: Scheduler, send: Callable[[UserAgent, bytes], object]
@@ -133,9 +145,11 @@ class UserAgent:
 
     def receive(self, data: bytes) -> None:
         """Process one datagram."""
-        if self.is_offline:
-            return
-        message = ReceivedSipMessage(data)
+        if not self.is_offline:
+            self.on_message(ReceivedSipMessage(data))
+
+    def on_message(self, message: ReceivedSipMessage) -> None:
+        """Pass a message to its transaction, or start a server transaction."""
         if message.status:
             self._on_response(message)
         elif message.method == "ACK":
@@ -212,8 +226,7 @@ class UserAgent:
         """
 
         def on_any_response(status: int, response: ReceivedSipMessage | None) -> None:
-            credentials = Credentials(self.user, PASSWORD)
-            if response and challenge_count < _MAX_DIGEST_CHALLENGES and credentials.store_challenge(response):
+            if response and (credentials := self._accept_challenge(response, challenge_count)):
                 auth_header = credentials.authorization_header(method, leg.remote_target, self._new_unique_id())
                 self.send_request(leg, method, on_response, headers, auth_header, challenge_count + 1)
             else:
@@ -226,6 +239,12 @@ class UserAgent:
             leg.invite = client
         self._start_client_transaction(client)
 
+    def _accept_challenge(self, response: ReceivedSipMessage, challenge_count: int) -> Credentials | None:
+        """Return the credentials for repeating a challenged request, or None if it is not to be repeated."""
+        credentials = Credentials(self.user, PASSWORD)
+        is_accepted = challenge_count < _MAX_DIGEST_CHALLENGES and credentials.store_challenge(response)
+        return credentials if is_accepted else None
+
     def _new_unique_id(self) -> str:
         return f"{self.user.lstrip('+')}-{next(self._unique_id_counter)}"
 
@@ -237,12 +256,13 @@ class UserAgent:
     def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
         route = "".join(f"Route: {item}\r\n" for item in leg.route_set)
         contact = "" if method in ("ACK", "BYE") else self._contact
+        body = _build_final_headers_and_body(leg.sdp if method == "INVITE" else "", self.allow_header)
         return (
             f"{method} {leg.remote_target} SIP/2.0\r\n"
             f"Via: SIP/2.0/{self.transport.upper()} {self._hostport};branch=z9hG4bK{self._new_unique_id()};rport\r\n"
             f"Max-Forwards: 70\r\n{route}From: {leg.from_header}\r\nTo: {leg.to_header}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
-            f"{contact}{headers}{_build_final_headers_and_body(leg.sdp if method == 'INVITE' else '')}"
+            f"{contact}{headers}{body}"
         ).encode()
 
     def _start_client_transaction(self, transaction: Transaction) -> None:
@@ -307,13 +327,14 @@ class UserAgent:
             self._transmit(transaction.ack_by_to_tag[tag])
             return
         is_unwanted = False
-        if not transaction.request.tag("to"):
+        if transaction.request.tag("to"):
+            leg.refresh_target(response)
+        else:
             if is_unwanted := bool(leg.invite_final_status):
                 leg = Leg(self, leg.call_id, leg.from_header, "", "", leg.started_at, invite_final_status=200)
                 leg.local_cseq = int(_cseq(response))
-            leg.to_header, leg.route_set = response.get("to"), response.route[::-1]
+            leg.establish_dialog(response)
         leg.apply_sdp(response)
-        leg.remote_target = response.contact_uri or leg.remote_target
         transaction.ack_by_to_tag[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
         self._transmit(transaction.ack_by_to_tag[tag])
         if is_unwanted:
@@ -372,7 +393,7 @@ class UserAgent:
             return
         tag = self._new_unique_id()
         local, remote = f"{request.get('to')};tag={tag}", request.get("from")
-        leg = Leg(self, request.get("call-id"), local, remote, request.contact_uri, self.scheduler.now)
+        leg = self.leg_class(self, request.get("call-id"), local, remote, request.contact_uri, self.scheduler.now)
         leg.route_set, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
         transaction.leg = self._legs[leg.call_id, tag] = leg
         self._open_audio(leg)
@@ -393,10 +414,8 @@ class UserAgent:
             leg.remote_cseq, transaction.leg = cseq, leg
             if request.method == "INVITE":
                 self._invite_transactions[_invite_key(request)] = transaction
-                leg.remote_target, leg.received_reinvite_count = (
-                    request.contact_uri or leg.remote_target,
-                    leg.received_reinvite_count + 1,
-                )
+                leg.refresh_target(request)
+                leg.received_reinvite_count += 1
             if _has_offer(request):
                 leg.apply_sdp(request)
             self._respond(transaction, 200)
@@ -435,21 +454,24 @@ class UserAgent:
     def _respond(self, transaction: Transaction, status: int, headers: str = "") -> None:
         request, leg = transaction.request, transaction.leg
         is_invite = request.method == "INVITE"
-        to = request.get("to")
-        if status > 100 and not request.tag("to"):
-            to = f"{to};tag={self._new_unique_id()}" if leg is None else leg.from_header
-        copied = ("via", "record-route", "from", "call-id", "cseq")
-        lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
-        contact = self._contact if is_invite and 100 < status < 300 else ""
-        body = _build_final_headers_and_body(
-            leg.sdp if leg and (is_invite or _has_offer(request)) and status in (183, 200) else ""
-        )
-        data = f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
+        sdp = leg.sdp if leg and (is_invite or _has_offer(request)) and status in (183, 200) else ""
+        data = self._build_response(transaction, status, headers, sdp)
         transaction.status, transaction.retransmission_bytes = status, data
         if is_invite and status >= 200:
             self._send_reliably(transaction, data, T2, self._on_missing_ack, transaction)
         else:
             self._transmit(data)
+
+    def _build_response(self, transaction: Transaction, status: int, headers: str, sdp: str) -> bytes:
+        request, leg = transaction.request, transaction.leg
+        to = request.get("to")
+        if status > 100 and not request.tag("to"):
+            to = f"{to};tag={self._new_unique_id()}" if leg is None else leg.from_header
+        copied = ("via", "record-route", "from", "call-id", "cseq")
+        lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
+        contact = self._contact if request.method == "INVITE" and 100 < status < 300 else ""
+        body = _build_final_headers_and_body(sdp, self.allow_header)
+        return f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
 
     def _on_missing_ack(self, transaction: Transaction) -> None:
         """End a dialog whose 2xx was never acknowledged (RFC 3261 §13.3.1.4)."""
@@ -479,8 +501,8 @@ def _invite_key(request: ReceivedSipMessage) -> tuple[str, str, str]:
     return request.get("call-id"), request.tag("from"), _cseq(request)
 
 
-def _build_final_headers_and_body(sdp: str = "") -> str:
-    headers = f"{_ALLOW_HEADER}Content-Type: application/sdp\r\n" if sdp else ""
+def _build_final_headers_and_body(sdp: str = "", allow_header: str = "") -> str:
+    headers = f"{allow_header}Content-Type: application/sdp\r\n" if sdp else ""
     return f"{headers}Content-Length: {len(sdp)}\r\n\r\n{sdp}"
 
 

@@ -9,8 +9,6 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Final
 
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-
 from loadtests.reliability.ledger.audio import AudioStream, Endpoint
 
 SRTP_TAG_BYTES: Final = 10
@@ -45,6 +43,8 @@ def parse_habits(text: str) -> tuple[Habit, ...]:
 
 def sign_srtp(key: bytes, packet: bytes, rollovers: int) -> bytes:
     """Return the authentication tag of a packet, for a master key with its salt (RFC 3711 §4.2, §4.3)."""
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # not in the `load` extra
+
     counter = (int.from_bytes(key[16:]) ^ 1 << 48) << 16
     session_key = Cipher(algorithms.AES(key[:16]), modes.CTR(counter.to_bytes(16))).encryptor().update(bytes(20))
     return hmac.digest(session_key, packet + rollovers.to_bytes(4), "sha1")[:SRTP_TAG_BYTES]

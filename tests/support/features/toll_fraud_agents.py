@@ -1,21 +1,24 @@
-"""User agents that keep dialogs and put any header into a request, with or without sockets."""
+"""Automatic user agents that accept any request and can forge any of their own, with or without sockets."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from itertools import count
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
-from urllib.parse import quote
 
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.simple_agent import SimpleAgent, format_refer_to
+from loadtests.phones.wire import ReceivedSipMessage
+from loadtests.reliability.ledger.agent import Leg, Transaction
+from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.sip.message import Message, parse
 from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit, credentials
+from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).parents[3]
 PASSWORD = "secret"
@@ -24,7 +27,6 @@ PREMIUM, LANDLINE = "+499004444444", "+4989333333"
 SERVER, CARRIER, PBX, EDGE = "192.0.2.100", "192.0.2.50", "192.0.2.60", "192.0.2.70"
 VOICEMAIL, TRUSTED = "192.0.2.20", "192.0.2.80"
 SDP = "v=0\r\no=- 1 1 IN IP4 {0}\r\ns=-\r\nc=IN IP4 {0}\r\nt=0 0\r\nm=audio 4000 RTP/AVP 8\r\n"
-_serial = count(1)
 
 
 class Network(Protocol):
@@ -45,106 +47,63 @@ def values(message: Message, name: str) -> list[str]:
     return [value.decode() for value in message.named(name.encode())]
 
 
-def routes_in(message: Message) -> list[str]:
-    """Return the Record-Route entries of a message."""
-    return re.findall(r"<[^>]*>", ",".join(values(message, "Record-Route")))
-
-
-def contact_in(message: Message) -> str:
-    """Return the Contact URI of a message."""
-    return "".join(re.findall(r"<([^>]*)>", "".join(values(message, "Contact")))[:1])
-
-
-@dataclass
-class Call:
+class Call(Leg):
     """One agent's side of a dialog. Tests change the fields to forge in-dialog requests."""
 
     agent: Agent
-    call_id: str
-    local: str
-    remote: str
-    target: str
-    routes: list[str] = field(default_factory=list)
-    status: int = 0
-    cseq: int = 0
+
+    @property
+    def status(self) -> int:
+        """The final status of the initial INVITE, or 0 without any."""
+        return self.invite_final_status
 
     def send(self, method: str, *headers: str, contact: str = "") -> int:
-        """Send a request, answering a challenge; return the last status, or 0 without any."""
-        lines = [*(f"Route: {route}" for route in self.routes), *headers]
-        lines.append(f"Contact: <{contact or self.agent.contact}>")
-        response = self._transact(method, lines)
-        if response is not None and response.status in (401, 407) and self.agent.password:
-            authorization = credentials(response, method, self.target, self.agent.user, self.agent.password)
-            response = self._transact(method, [*lines, authorization])
-        return 0 if response is None else response.status
+        """Send a request, responding to a challenge; return the last status, or 0 without any."""
+        lines = "".join(f"{line}\r\n" for line in (*headers, f"Contact: <{contact or self.agent.contact}>"))
+        responses, lowest = [], 180 if self.agent.stops_at_ringing else 200
+        self.agent.start_request(self, method, lambda _, response: responses.append(response), lines)
+        if not self.agent.network.until(lambda: responses and responses[-1].status >= lowest):
+            return 0
+        if responses[-1].status < 200:
+            self.establish_dialog(responses[-1])
+        return responses[-1].status
 
     def refer(self, uri: str, replaces: Call | None = None) -> int:
         """Send a REFER, for an attended transfer if `replaces` is given."""
-        if replaces is not None:
-            to_tag, from_tag = (party.rpartition("=")[2] for party in (replaces.remote, replaces.local))
-            uri += "?Replaces=" + quote(f"{replaces.call_id};to-tag={to_tag};from-tag={from_tag}")
-        return self.send("REFER", f"Refer-To: <{uri}>")
+        return self.send("REFER", format_refer_to(uri, replaces).rstrip())
 
-    def _transact(self, method: str, lines: list[str]) -> Message | None:
-        agent, branch = self.agent, f"z9hG4bK-{next(_serial)}"
-        self.cseq += 1
-        self._write(method, branch, self.remote, lines)
-        expected = 180 if agent.stops_at_ringing else 200
-
-        def responses() -> list[Message]:
-            return [m for m in agent.received if m.status >= expected and m.branch == branch.encode()]
-
-        matching = agent.network.until(responses)
-        response: Message | None = matching[-1] if matching else None
-        if response is None or method != "INVITE":
-            return response
-        if response.status >= 300:
-            routes = [line for line in lines if line.startswith("Route")]
-            self._write("ACK", branch, values(response, "To")[0], routes)
-            return response
-        if "tag=" not in self.remote:
-            self.remote, self.routes = values(response, "To")[0], routes_in(response)[::-1]
-            self.target = contact_in(response)
-        if response.status >= 200:
-            self._write("ACK", f"{branch}-ack", self.remote, [f"Route: {r}" for r in self.routes])
-        return response
-
-    def _write(self, method: str, branch: str, to: str, lines: list[str]) -> None:
-        agent = self.agent
-        head = [f"{method} {self.target} SIP/2.0", f"Via: SIP/2.0/UDP {agent.hostport};branch={branch}"]
-        head += ["Max-Forwards: 70", f"From: {self.local}", f"To: {to}"]
-        head += [f"Call-ID: {self.call_id}", f"CSeq: {self.cseq} {method}", *lines]
-        agent.write(head, with_sdp=method == "INVITE")
+    def refresh_target(self, message: ReceivedSipMessage) -> None:
+        """Keep the target, which may be forged."""
 
 
-class Agent:
-    """A phone, a PBX or a carrier. It responds to a new call with `status` and accepts the rest."""
+class Agent(SimpleAgent):
+    """A phone, a PBX or a carrier. It responds to a new call with `status`, accepts the rest and runs no timers."""
+
+    leg_class = Call
 
     def __init__(self, network: Network, host: str, user: str = "", domain: str = "", port: int = 5060) -> None:
-        self.network, self.host, self.user, self.domain = network, host, user, domain
-        self.hostport = f"{host}:{port}"
+        super().__init__(user, f"{host}:{port}", Scheduler(), partial(network.send, self), domain)
+        self.network, self.host, self.sdp = network, host, SDP.format(host)
         self.aor = f"sip:{user or '+4940111111'}@{domain or 'elsewhere.example'}"
         self.contact = f"sip:{user or 'peer'}@{self.hostport}"
-        self.password = PASSWORD if domain else ""
+        self.credentials = Credentials(user, PASSWORD, ("MD5",)) if domain else None
         self.status = 200
         self.response_contact = ""  # instead of `contact`
         self.stops_at_ringing = False
         self.received: list[Message] = []
         self.calls: list[Call] = []  # incoming ones
+        self.on_incoming_call = self._respond_to_call
         network.attach(self)
 
     def register(self, contact: str = "", *headers: str) -> int:
         """Register a contact; return the status."""
-        local = f"<{self.aor}>;tag=r"
-        call = Call(self, f"r{next(_serial)}", local, f"<{self.aor}>", f"sip:{self.domain}")
-        return call.send("REGISTER", *headers, contact=contact)
+        return self.new_registration().send("REGISTER", *headers, contact=contact)
 
     def dial(self, uri: str, *headers: str, caller: str = "", to: str = "", contact: str = "") -> Call:
         """Call a URI, or a number in example.com."""
-        uri = uri if ":" in uri else f"sip:{uri}@example.com"
-        serial = next(_serial)
-        call = Call(self, f"c{serial}", f"<{caller or self.aor}>;tag=f{serial}", f"<{to or uri}>", uri)
-        call.status = call.send("INVITE", *headers, contact=contact)
+        call = self.new_leg(uri if ":" in uri else f"sip:{uri}@example.com", to)
+        call.from_header = call.from_header.replace(self.aor, caller or self.aor)
+        call.send("INVITE", *headers, contact=contact)
         return call
 
     def requests(self, *methods: str) -> list[Message]:
@@ -157,32 +116,24 @@ class Agent:
         return [invite.uri.user.decode() for invite in self.requests("INVITE")]
 
     def receive(self, data: bytes) -> None:
-        """Store a message and respond if it is a request."""
-        message = parse(data)
-        is_new = all(earlier.data != data for earlier in self.received)
-        self.received += [message] * is_new
-        if not message.is_request or message.method == "ACK":
-            return
-        to, status = values(message, "To")[0], 202 if message.method == "REFER" else 200
-        if not message.to_tag:
-            to += f";tag=t{self.host}-{message.from_tag.decode()}"
-        if message.method == "INVITE" and not message.to_tag:
-            status, remote = self.status, values(message, "From")[0]
-            call = Call(self, message.call_id.decode(), to, remote, contact_in(message))
-            call.routes = routes_in(message)
-            self.calls += [call] * is_new
-        head = [f"SIP/2.0 {status} Status", f"To: {to}"]
-        for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq"):
-            head += [f"{name}: {value}" for value in values(message, name)]
-        head.append(f"Contact: <{self.response_contact or self.contact}>")
-        self.write(head, with_sdp=message.method == "INVITE" and status == 200)
+        if all(earlier.data != data for earlier in self.received):
+            self.received.append(parse(data))
+        super().receive(data)
 
-    def write(self, head: list[str], with_sdp: bool) -> None:
-        """Complete a message and send it."""
-        body = SDP.format(self.host) if with_sdp else ""
-        head = head + ["Content-Type: application/sdp"] * with_sdp
-        text = "\r\n".join([*head, f"Content-Length: {len(body)}", "", body])
-        self.network.send(self, text.encode())
+    def _respond_to_call(self, call: Call, _: ReceivedSipMessage) -> None:
+        self.calls.append(call)
+        if self.status == 180:
+            self.send_180_ringing(call)
+        else:
+            self.send_final_response(call, self.status)
+
+    def _on_in_dialog_request(self, transaction: Transaction) -> None:
+        """Accept it even in an unknown or ended dialog, so that only the server can stop a forgery."""
+        transaction.leg = Leg(self, "", "", "", "")  # for the SDP answer
+        self._respond(transaction, 202 if transaction.request.method == "REFER" else 200)
+
+    def _response_contact(self, request: ReceivedSipMessage) -> str:
+        return f"<{self.response_contact or self.contact}>"
 
 
 def tutorial_policy() -> str:

@@ -185,7 +185,7 @@ def test_registered_anonymous_caller_may_dial_any_local_host(tmp_path):
 
 def test_anonymous_caller_who_fails_in_the_dialled_domain_is_challenged_in_the_first(tmp_path):
     site = Site(tmp_path)
-    site.dave.password = "not that of example.net"
+    site.dave.credentials.password = "not that of example.net"
     site.dave.dial(f"sip:{BOB}@example.net", caller=ANONYMOUS)
     challenges = [values(each, "Proxy-Authenticate")[0] for each in site.dave.received if each.status == 407]
     assert [text.split('"')[1] for text in challenges] == ["example.net", "example.com"]

@@ -84,13 +84,13 @@ class RandomSequence:
         """Transfer a call, blind or attended, perhaps under another name."""
         if call := self.call_of(agent):
             if name := self.perhaps(self.any_uri(agent)):
-                call.local = f"<{name}>;{call.local.partition('>;')[2]}"
+                call.from_header = f"<{name}>;{call.from_header.partition('>;')[2]}"
             call.refer(self.any_uri(agent), self.call_of(agent) if self.perhaps("attended") else None)
 
     def reinvite(self, agent: Agent) -> None:
         """Send a re-INVITE with a forged Request-URI or Contact."""
         if call := self.call_of(agent):
-            call.target = self.perhaps(self.premium(agent)) or call.target
+            call.remote_target = self.perhaps(self.premium(agent)) or call.remote_target
             call.send("INVITE", contact=self.perhaps(self.premium(agent)))
 
     def hang_up(self, agent: Agent) -> None:

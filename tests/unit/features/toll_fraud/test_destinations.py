@@ -155,9 +155,9 @@ def test_in_dialog_invite_is_not_steered_to_the_carrier(tmp_path, tracked, forge
     call = site.outsider.dial(BOB)
     if forgery == "ended":
         call.send("BYE")
-    call.target = f"sip:{PREMIUM}@198.51.100.2" if forgery == "route" else AT_CARRIER
-    call.routes += [f"<sip:{CARRIER};lr>"] * (forgery == "route")
-    call.remote += "x" * (forgery == "tag")
+    call.remote_target = f"sip:{PREMIUM}@198.51.100.2" if forgery == "route" else AT_CARRIER
+    call.route_set += [f"<sip:{CARRIER};lr>"] * (forgery == "route")
+    call.to_header += "x" * (forgery == "tag")
     assert call.send("INVITE") in (403, 481)
     assert site.carrier.requests("INVITE") == []
 
@@ -165,7 +165,7 @@ def test_in_dialog_invite_is_not_steered_to_the_carrier(tmp_path, tracked, forge
 @pytest.mark.parametrize("tag", ["", "x"])
 def test_carrier_call_is_not_reused_for_another_number(site, tag):
     call = site.alice.dial(LANDLINE)
-    call.target, call.remote = AT_CARRIER, call.remote + tag
+    call.remote_target, call.to_header = AT_CARRIER, call.to_header + tag
     assert call.send("INVITE") == (403 if tag else 200)
     assert site.carrier.numbers() == ([LANDLINE] if tag else [LANDLINE, "peer"])  # the carrier's own Contact
 
@@ -201,7 +201,7 @@ def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     mac = site.worker.branch_and_route_signer.sign_record_route(b"c", b"1", f"home:{SERVER}:5060".encode()).decode()
     route = f"Route: <sip:{SERVER}:5060;lr;home={mac}>"
     assert call.send("INVITE", route, f"Record-Route: <sip:{PEER};lr>", contact=AT_CARRIER) == 200
-    call.routes = call.routes[1:]
+    call.route_set = call.route_set[1:]
     for side in (call, site.bob.calls[0]):
         assert (side.send("INVITE"), side.refer(site.carol.aor)) == (200, 202)
 

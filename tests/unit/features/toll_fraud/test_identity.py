@@ -67,9 +67,9 @@ def test_outsider_who_poses_as_a_user_is_challenged(tmp_path, tracked, forgery):
     site = Site(tmp_path, RELAYING_POLICY, tracked)
     call = site.outsider.dial(BOB)
     if forgery == "tags":
-        call.local, call.remote = call.remote, call.local
+        call.from_header, call.to_header = call.to_header, call.from_header
     else:
-        call.local = call.local.replace(site.outsider.aor, site.alice.aor)
+        call.from_header = call.from_header.replace(site.outsider.aor, site.alice.aor)
     assert call.refer(TO_PREMIUM) == 407
     assert site.bob.requests("REFER") == []
 
@@ -97,7 +97,7 @@ def test_user_of_another_domain_pays_for_the_transfer(site):
 def test_refer_with_a_respelled_tag_is_rejected(site, receiver):
     """The receiver may compare tags without regard to case, while the server finds no dialog."""
     call = site.alice.dial(BOB if receiver == "phone" else LANDLINE)
-    call.remote = call.remote.replace("tag=t", "tag=T")
+    call.to_header = call.to_header.replace("tag=t", "tag=T")
     assert call.refer(TO_PREMIUM) == 403
     assert site.bob.requests("REFER") == site.carrier.requests("REFER") == []
 
@@ -105,7 +105,7 @@ def test_refer_with_a_respelled_tag_is_rejected(site, receiver):
 def test_forged_source_address_does_not_bill_a_transfer_to_the_callee(tmp_path):
     site = Site(tmp_path, RESIDENTIAL_POLICY)
     site.outsider.dial(BOB, to="sip:0301234@carrier.example")
-    site.bob.password = ""  # the outsider, sending from Bob's address
+    site.bob.credentials = None  # the outsider, sending from Bob's address
     assert site.bob.calls[0].refer(TO_PREMIUM) == 407
     assert site.carrier.requests() == []
 
