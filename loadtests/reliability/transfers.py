@@ -30,9 +30,9 @@ from typing import Any, Final
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
-from loadtests.phones.wire import Dialog
 from loadtests.reliability.calls import read_cdrs
 from loadtests.reliability.kill_storm import WORKER_ROLE, ProcessKiller
+from loadtests.reliability.ledger.agent import Leg
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 _POLICY_STATEMENT_BY_PROXY_MODE: Final = {
@@ -90,7 +90,7 @@ _CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as 
 _MEDIA_SERVER_IP: Final = "127.0.0.3"
 _SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
 WAIT_TIMEOUT_S: Final = 90.0  # timeout for a response and for the last CDR
-PartyAndDialog = tuple[AutoReplyUserAgent, Dialog]  # one party of a call
+PartyAndDialog = tuple[AutoReplyUserAgent, Leg]  # one party of a call
 
 
 class _TransferTestRun:
@@ -110,7 +110,7 @@ class _TransferTestRun:
         self.completed_scenarios: dict[int, str] = {}  # completed scenarios, by number
         self.failure_messages: list[str] = []
 
-    def _create_party(self, transport_name: str, user: str, response_status: str = "200 OK") -> AutoReplyUserAgent:
+    def _create_party(self, transport_name: str, user: str, response_status: int = 200) -> AutoReplyUserAgent:
         """Create a user agent with this username on the named shared transport."""
         party = AutoReplyUserAgent(user, self.transports[transport_name], auto_reply_status=response_status)
         party.message_wait_timeout_s = WAIT_TIMEOUT_S
@@ -147,7 +147,7 @@ class _TransferTestRun:
     def _run_transfer_to_busy_target(self, scenario_number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
         caller, (bob, call) = self._establish_initial_call(scenario_number)
-        party = self._create_party("carrier", f"far{scenario_number}", "486 Busy Here")
+        party = self._create_party("carrier", f"far{scenario_number}", 486)
         bob.refer(call, f"{party.user}@{DOMAIN}")
         bob.expect("NOTIFY", "SIP/2.0 486")
         self._exchange_info_and_hang_up(caller, (bob, call))
@@ -176,7 +176,7 @@ class _TransferTestRun:
         caller.wait_until_bridged(caller_dialog, carol)
         self._exchange_info_and_hang_up((caller, caller_dialog), (carol, dialog))
 
-    def _expect_transfer_done(self, party: AutoReplyUserAgent, call: Dialog) -> None:
+    def _expect_transfer_done(self, party: AutoReplyUserAgent, call: Leg) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
@@ -189,7 +189,7 @@ class _TransferTestRun:
             receiver.expect("INFO", after=info_count)
         self._sleep_for_think_time()
         (first, call), (second, _) = self.rng.sample(parties, 2)
-        first.hang_up(call, second)
+        first.end_call(call, second)
 
     def run_scenario(self, kind: str, scenario_number: int) -> None:
         """Run one scenario and record its success or failure.

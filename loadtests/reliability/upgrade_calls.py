@@ -22,7 +22,7 @@ from pathlib import Path
 
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
-from loadtests.phones.wire import Dialog
+from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
@@ -58,11 +58,11 @@ _PartyFactory = Callable[[str], AutoReplyUserAgent]
 _FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
 
 
-def _exchange_requests_and_hang_up(caller: AutoReplyUserAgent, dialog: Dialog, callee: AutoReplyUserAgent) -> None:
+def _exchange_requests_and_hang_up(caller: AutoReplyUserAgent, dialog: Leg, callee: AutoReplyUserAgent) -> None:
     """Send a request in each direction, then BYE."""
     caller.wait_until_bridged(dialog, callee)
     callee.wait_until_bridged(callee.wait_for_incoming_dialog(), caller)
-    caller.hang_up(dialog, callee)
+    caller.end_call(dialog, callee)
 
 
 def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
@@ -75,7 +75,7 @@ def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
     return partial(_exchange_requests_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee)
 
 
-def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[AutoReplyUserAgent, Dialog]:
+def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[AutoReplyUserAgent, Leg]:
     """Set up a call and transfer it to `target_user`; return the transferee and its dialog. `party`
     creates the user agent for a given name.
     """
@@ -101,7 +101,7 @@ def _start_parked_call(party: _PartyFactory) -> _FinishCallCallback:
     def retrieve_and_hang_up() -> None:
         retrieval = retriever.call(f"sip:{slot}@{retriever.domain}")
         parked.wait_until_bridged(dialog, retriever)
-        retriever.hang_up(retrieval, parked)
+        retriever.end_call(retrieval, parked)
 
     return retrieve_and_hang_up
 

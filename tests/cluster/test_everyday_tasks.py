@@ -40,7 +40,7 @@ class Provider:
     def send(self, user, method, number=""):
         """Send a request as a customer, and return the final status."""
         with Phone(user, SERVER, PHONES_IP) as phone:
-            phone.contact = f"<sip:{user}@{self.handsets[user].address}>"
+            phone.contact = f"<sip:{user}@{self.handsets[user].hostport}>"
             return phone.send_request_with_digest_auth(method, number, Credentials(user, PASSWORDS[user])).status
 
     def call_in(self, number):
@@ -142,5 +142,5 @@ def test_every_task_works_and_harms_no_call(tmp_path):
         south, lasting_call = provider.carriers["south"], provider.call_in(ALICE)
         for title, task in TASKS.items():
             task(provider, pair.standby, *commands(title))
-            assert south.wait_for_final_response(south.send_request("INFO", lasting_call)).status == 200, title
+            assert south.request(lasting_call, "INFO").status == 200, title
         assert not any(node.count_tracebacks() for node in pair.nodes)

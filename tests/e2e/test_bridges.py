@@ -9,7 +9,7 @@ import pytest
 from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Dialog
+from loadtests.reliability.ledger.agent import Leg
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
 from tests.support.servers.transfers import expect_bridged
@@ -36,10 +36,10 @@ def phones(party) -> Callable[[str], list[AutoReplyUserAgent]]:
 
 
 @pytest.fixture
-def phones_in_call(phones) -> Callable[[str], tuple[list[AutoReplyUserAgent], Dialog]]:
+def phones_in_call(phones) -> Callable[[str], tuple[list[AutoReplyUserAgent], Leg]]:
     """A factory of three registered phones, with a call from the first to the second."""
 
-    def make(mark: str) -> tuple[list[AutoReplyUserAgent], Dialog]:
+    def make(mark: str) -> tuple[list[AutoReplyUserAgent], Leg]:
         parties = phones(mark)
         return parties, parties[0].establish_call_with_party(parties[1])[0]
 
@@ -157,7 +157,7 @@ def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when
     if crash is not None:
         crash.wait()
     ann.wait_until_bridged(ann.wait_for_incoming_dialog(), carl)
-    carl.hang_up(carl.wait_for_incoming_dialog(), ann)
+    carl.end_call(carl.wait_for_incoming_dialog(), ann)
     assert [len(phone.received_requests("INVITE")) for phone in (ann, carl)] == [2, 1]
 
 

@@ -154,7 +154,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, party_
     # otherwise the transfer completes before the music starts
     carol.before_response_callback = lambda packet: media.expect("INVITE")
     crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
-    target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"
+    target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.hostport}"
     if number % 2:
         bob.refer(bob_dialog, target, f"Music: {music}\r\n")
     else:
@@ -165,7 +165,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, party_
     media.expect("BYE")
     crash.wait()
     caller.wait_until_bridged(caller_dialog, carol)
-    caller.hang_up(caller_dialog, carol)
+    caller.end_call(caller_dialog, carol)
 
 
 @pytest.mark.parametrize(
@@ -182,8 +182,8 @@ def test_caller_is_connected_after_announcement(sipherd, party, party_name, when
     caller_dialog = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
     media.expect("ACK")
     crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
-    assert media.wait_for_final_response(media.send_request("BYE", media.wait_for_incoming_dialog())).status == 200
+    assert media.request(media.wait_for_incoming_dialog(), "BYE").status == 200
     caller.expect("ACK")
     crash.wait()
     caller.wait_until_bridged(caller_dialog, bob)
-    caller.hang_up(caller_dialog, bob)
+    caller.end_call(caller_dialog, bob)

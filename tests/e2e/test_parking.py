@@ -11,7 +11,8 @@ from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP
-from loadtests.phones.wire import Dialog, ReceivedSipMessage
+from loadtests.phones.wire import ReceivedSipMessage
+from loadtests.reliability.ledger.agent import Leg
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
 from tests.support.baresip_runner import start_external_call, write_tone
@@ -144,7 +145,7 @@ def test_park_and_retrieve_survive_worker_crash_at_each_step(sipherd, party, sta
     carol_dialog = carol.call(f"sip:{slot}@example.com")
     caller.wait_until_bridged(caller_dialog, carol)
     crash.wait()
-    carol.hang_up(carol_dialog, caller)
+    carol.end_call(carol_dialog, caller)
     assert wait_until(lambda: is_free(sipherd, slot), 10.0)
 
 
@@ -161,14 +162,14 @@ def test_attended_transfer_to_slot_parks_caller(sipherd, party):
 
     carol_dialog = carol.call("sip:70a@example.com")
     caller.wait_until_bridged(caller_dialog, carol)
-    carol.hang_up(carol_dialog, caller)
+    carol.end_call(carol_dialog, caller)
 
 
 def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
     first, second, bob = (party(f"{name}-free") for name in ("first", "second", "bob"))
     bob.register()
 
-    def park(caller: AutoReplyUserAgent) -> tuple[Dialog, ReceivedSipMessage]:
+    def park(caller: AutoReplyUserAgent) -> tuple[Leg, ReceivedSipMessage]:
         """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
         ack_count, packet = (len(bob.received_requests("ACK")), len(bob.received_requests("NOTIFY", "terminated")))
         call = caller.call(f"sip:{bob.user}@example.com")
@@ -182,7 +183,7 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
     second_dialog, packet = park(second)
     assert "486 Busy Here" in packet.body
     second.wait_until_bridged(second_dialog, bob)  # the original call continues
-    assert first.wait_for_final_response(first.send_request("BYE", call)).status == 200
+    assert first.request(call, "BYE").status == 200
     assert wait_until(lambda: is_free(sipherd, "70b"), 10.0)
     _, packet = park(second)
     assert "200 OK" in packet.body
@@ -210,8 +211,8 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
     bob.expect("BYE")
     parker_by_slot = {call["place"]: call["parked_by"] for call in sipherd.ctl("parked_list")}
     assert parker_by_slot["70d@example.com"] == "b2b_bridge"
-    refer = ann.send_request("REFER", caller_dialog, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n")
-    assert ann.wait_for_final_response(refer).status == 405  # there is no other party to transfer
+    response = ann.request(caller_dialog, "REFER", f"Refer-To: <sip:{bob.user}@example.com>\r\n")
+    assert response.status == 405  # there is no other party to transfer
     carol.call("sip:70d@example.com")
     carol.expect("ACK", "m=audio")
     ann.wait_until_bridged(caller_dialog, carol)

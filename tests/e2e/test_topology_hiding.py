@@ -99,7 +99,7 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, when: str, metho
         ann.wait_until_bridged(ann_dialog, bob)
         (session,) = server.ctl("b2b_list")["Tuples"]
         assert session["SERVERS"][0]["key"].startswith(ann_dialog.call_id)
-        bob.hang_up(bob_dialog, ann)
+        bob.end_call(bob_dialog, ann)
 
 
 def test_bridged_responses_reach_requester_on_another_worker():

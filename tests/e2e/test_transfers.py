@@ -104,7 +104,7 @@ def test_transfer_survives_worker_crash_at_each_step(sipherd, party, party_name,
     crash.wait()
     assert len(carol.received_requests("INVITE")) == 1 + (trigger == NEW_PORT_REINVITE)
     caller.wait_until_bridged(caller_dialog, carol)
-    carol.hang_up(carol.wait_for_incoming_dialog(), caller)
+    carol.end_call(carol.wait_for_incoming_dialog(), caller)
 
 
 # different Call-IDs, which may belong to different workers
@@ -116,9 +116,9 @@ def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number)
     for phone in (bob, third):
         phone.register()
     caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
-    consulted = bob.call(f"sip:{other.user}@{other.address}")
+    consulted = bob.call(f"sip:{other.user}@{other.hostport}")
     carol_dialog = other.wait_for_incoming_dialog()
-    bob.refer(bob_dialog, f"{other.user}@{other.address}", replaced_dialog=consulted)
+    bob.refer(bob_dialog, f"{other.user}@{other.hostport}", replaced_dialog=consulted)
     other.expect("ACK", "m=audio")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     assert wait_until(lambda: len(bob.received_requests("BYE")) == 2)
@@ -129,7 +129,7 @@ def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number)
     other.expect("NOTIFY", "SIP/2.0 200 OK")
     other.expect("BYE")
     caller.wait_until_bridged(caller_dialog, third)
-    caller.hang_up(caller_dialog, third)
+    caller.end_call(caller_dialog, third)
 
 
 def test_transferor_must_authenticate_refer(tmp_path):

@@ -56,7 +56,7 @@ def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, AutoR
         "NAMED": SharedStreamTransport("127.0.0.5", context),
     }
     yield {
-        name: AutoReplyUserAgent("", switch, switch.host, credentials=Credentials("us", "secret"))
+        name: AutoReplyUserAgent("", switch, switch.host, required_credentials=Credentials("us", "secret"))
         for name, switch in switches.items()
     }
     for switch in switches.values():
@@ -66,8 +66,8 @@ def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, AutoR
 def uri(name: str, trunk: AutoReplyUserAgent) -> str:
     """Return a trunk's URI for the server's configuration."""
     if name == "TLS":
-        return f"sips:{trunk.address}"
-    return f"sip:{trunk.address};transport={trunk.shared_transport.transport.lower()}"
+        return f"sips:{trunk.hostport}"
+    return f"sip:{trunk.hostport};transport={trunk.transport}"
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def is_registered(server: Sipherd, registrar: str) -> bool:
 def call(phone: Phone, trunk: AutoReplyUserAgent, name: str = "") -> tuple[str, ReceivedSipMessage, ReceivedSipMessage]:
     """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
     before = len(trunk.received_requests("INVITE")), len(trunk.received_requests("ACK"))
-    invite = phone.build_invite(name or trunk.shared_transport.transport.lower())
+    invite = phone.build_invite(name or trunk.transport)
     phone.send(invite)
     answer = phone.acknowledge(invite)
     trunk.expect("ACK", after=before[1])
@@ -129,9 +129,11 @@ def test_server_registers_and_pings_trunk(
 def test_incoming_request_is_identified_as_trunk(
     server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
 ) -> None:
-    trunks[transport].expect("OPTIONS")
-    request = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
-    assert trunks[transport].wait_for_final_response(request).start_line == f"SIP/2.0 200 {transport.lower()}"
+    trunk = trunks[transport]
+    trunk.expect("OPTIONS")
+    assert (
+        trunk.request(trunk.new_leg("sip:bob@example.com"), "MESSAGE").start_line == f"SIP/2.0 200 {transport.lower()}"
+    )
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -150,9 +152,9 @@ def test_either_party_can_hang_up(server: Sipherd, trunks: dict[str, AutoReplyUs
         assert trunk.expect("BYE", after=byes).get("Call-ID") == packet.get("Call-ID")
 
         call(phone, trunk)
-        bye = trunk.send_request("BYE", trunk.wait_for_incoming_dialog())
+        wait_for_response = trunk.begin_request(trunk.wait_for_incoming_dialog(), "BYE")
         phone.respond(phone.expect(method="BYE"), 200, "OK")
-        assert trunk.wait_for_final_response(bye).status == 200
+        assert wait_for_response().status == 200
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -211,25 +213,24 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
             else:
-                bye = trunk.send_request("BYE", trunk.wait_for_incoming_dialog())
+                wait_for_response = trunk.begin_request(trunk.wait_for_incoming_dialog(), "BYE")
                 received_bye = phone.expect(method="BYE")
                 assert f"<{received_bye.uri}>" == phone.contact
                 phone.respond(received_bye, 200, "OK")
-                assert trunk.wait_for_final_response(bye).status == 200
+                assert wait_for_response().status == 200
 
         for ends in ("phone", "trunk"):
-            invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{OUR_NAME}")
+            dialog = trunk.new_leg(f"sip:{phone.user}@{OUR_NAME}")
+            wait_for_answer = trunk.begin_request(dialog, "INVITE")
             received_invite = phone.expect(method="INVITE")
             phone.respond(received_invite, 200, "OK", body=SAMPLE_AUDIO_SDP)
-            answer = trunk.wait_for_final_response(invite)
+            answer = wait_for_answer()
             assert answer.route[-1].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
-            dialog = Dialog.for_caller(invite, answer)
-            trunk.send_request("ACK", dialog)
             phone.expect(method="ACK")
             if ends == "trunk":
-                bye = trunk.send_request("BYE", dialog)
+                wait_for_response = trunk.begin_request(dialog, "BYE")
                 phone.respond(phone.expect(method="BYE"), 200, "OK")
-                assert trunk.wait_for_final_response(bye).status == 200
+                assert wait_for_response().status == 200
             else:
                 byes = len(trunk.received_requests("BYE"))
                 trunk_dialog = Dialog.for_callee(received_invite, answer.tag("To"))

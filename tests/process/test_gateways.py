@@ -45,11 +45,11 @@ def call(server: Server) -> ReceivedSipMessage:
 
 
 @pytest.fixture
-def carriers() -> Iterator[Callable[[str], AutoReplyUserAgent]]:
-    """A factory of carriers that give one fixed response to all requests, or none."""
+def carriers() -> Iterator[Callable[[int], AutoReplyUserAgent]]:
+    """A factory of carriers that give one fixed response to calls and pings, or none."""
     with ExitStack() as stack:
 
-        def make(status: str = "200 OK") -> AutoReplyUserAgent:
+        def make(status: int = 200) -> AutoReplyUserAgent:
             switch = SharedUdpTransport()
             stack.callback(switch.close)
             return AutoReplyUserAgent("", switch, auto_reply_status=status)
@@ -58,14 +58,14 @@ def carriers() -> Iterator[Callable[[str], AutoReplyUserAgent]]:
 
 
 def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
-    silent, busy, good = carriers(""), carriers("503 Busy"), carriers()
+    silent, busy, good = carriers(0), carriers(503), carriers()
     members = "".join(
-        f'{name} = {{ uri = "sip:{each.address}", calls = 10 }}\n'
+        f'{name} = {{ uri = "sip:{each.hostport}", calls = 10 }}\n'
         for name, each in (("silent", silent), ("busy", busy), ("good", good))
     )
     server = make_server(SETTINGS + GATEWAYS + members, "sip", POLICY).start()
     packet = call(server)
-    assert (packet.start_line, packet.contact_uri) == ("SIP/2.0 200 OK", f"sip:{good.address}")
+    assert (packet.start_line, packet.contact_uri) == ("SIP/2.0 200 OK", f"sip:{good.hostport}")
 
     def gateways() -> dict[str, dict[str, object]]:
         return {gateway["name"]: gateway for gateway in server.ctl("gateway_list")["Gateways"]}
@@ -74,7 +74,7 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
     assert call(server).status == 200
     assert len(silent.received_requests("INVITE")) == 1
     assert gateways()["good"]["calls"] == 2
-    silent.auto_reply_status = "200 OK"
+    silent.auto_reply_status = 200
     wait_for(lambda: gateways()["silent"]["up"])
 
     assert server.ctl("dr_gw_status", gw_id="silent", status="0") == "OK"
@@ -115,17 +115,17 @@ def test_opensips_tables_route_calls(make_server, carriers):
     gateway = "INSERT INTO dr_gateways (gwid, address) VALUES ('{}', '{}')"
     change(
         server,
-        gateway.format("cheap", cheap.address),
-        gateway.format("dear", expensive.address),
+        gateway.format("cheap", cheap.hostport),
+        gateway.format("dear", expensive.hostport),
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('saver', 'cheap')",
         "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '1', '#saver,dear')",
     )
     server.start()
     wait_for(lambda: server.ctl("dr_carrier_status") == {"Carriers": [SAVER]})
-    assert call(server).contact_uri == f"sip:{cheap.address}"
+    assert call(server).contact_uri == f"sip:{cheap.hostport}"
 
     assert server.ctl("dr_carrier_status", carrier_id="saver", status="0") == "OK"
-    assert call(server).contact_uri == f"sip:{expensive.address}"
+    assert call(server).contact_uri == f"sip:{expensive.hostport}"
     server.stop()
     server.start()
     wait_for(lambda: server.ctl("dr_carrier_status") == {"Carriers": [SAVER | {"Enabled": "no"}]})
@@ -149,7 +149,7 @@ def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     server = make_server(SETTINGS + settings.replace("dr_gateways", "load_balancer"), "sip", CONFERENCES)
     create_tables(f"sqlite:///{server.directory}/routes.db")
     row = "INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (1, 'sip:{}', '{}')"
-    change(server, row.format(small.address, "pstn=1;conf=2"), row.format(large.address, "pstn=9"))
+    change(server, row.format(small.hostport, "pstn=1;conf=2"), row.format(large.hostport, "pstn=9"))
     server.start()
     wait_for(lambda: len(server.ctl("lb_list")["Destinations"]) == 2)
     assert [call(server).status for _ in range(3)] == [200, 200, 503]
@@ -176,7 +176,7 @@ def test_resource_capacity_holds_across_nodes(make_server, carriers):
         change(
             node,
             "INSERT INTO load_balancer (group_id, dst_uri, resources)"
-            f" VALUES (1, 'sip:{bridge.address}', 'pstn=1;conf=4')",
+            f" VALUES (1, 'sip:{bridge.hostport}', 'pstn=1;conf=4')",
         )
     start_both(*nodes)
 
@@ -204,7 +204,7 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     change(
         server,
         "INSERT INTO dr_gateways (gwid, address) VALUES ('a', '127.0.0.1')",
-        f"INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:{trunk.address}')",
+        f"INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:{trunk.hostport}')",
         *(rules.format(number) for number in range(5_000)),  # so that loading takes a while
     )
     server.start()
@@ -213,7 +213,7 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     server.config_path.write_text(server.config_path.read_text() + MORE)
     (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.start()
-    assert call(server).contact_uri == f"sip:{trunk.address}"
+    assert call(server).contact_uri == f"sip:{trunk.hostport}"
 
 
 def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
@@ -223,7 +223,7 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     change(
         server,
         "INSERT INTO dr_gateways (gwid, address) VALUES ('a', '127.0.0.1')",
-        f"INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:{trunk.address}')",
+        f"INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:{trunk.hostport}')",
     )
     server.start()
     wait_for(lambda: " gateways loaded " in server.log)
@@ -234,7 +234,7 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     (server.directory / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.signal(signal.SIGHUP)
     wait_for(lambda: server.revisions() == {2})
-    assert call(server).contact_uri == f"sip:{trunk.address}"
+    assert call(server).contact_uri == f"sip:{trunk.hostport}"
 
 
 SAVER = {"ID": "saver", "Enabled": "yes"}

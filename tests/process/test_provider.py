@@ -35,7 +35,7 @@ def peer() -> Iterator[Callable[..., AutoReplyUserAgent]]:
         def make(address: str, port: int = 0, credentials: Credentials | None = None) -> AutoReplyUserAgent:
             switch = SharedUdpTransport(host=address, port=port)
             stack.callback(switch.close)
-            return AutoReplyUserAgent("", switch, credentials=credentials)
+            return AutoReplyUserAgent("", switch, required_credentials=credentials)
 
         yield make
 
@@ -74,7 +74,7 @@ def test_following_provider_guide_yields_working_calls(
     def send(machine: Machine, method: str, number: str = "", password: str = "secret-1") -> int:
         """Send a request with this password and return the final status."""
         with Phone(user, (machine.address, machine.port)) as phone:
-            phone.contact = f"<sip:{user}@{handset.address}>"
+            phone.contact = f"<sip:{user}@{handset.hostport}>"
             return phone.send_request_with_digest_auth(method, number, Credentials(user, password)).status
 
     first.run_sections("Install", "Configure", "Start")
@@ -90,7 +90,7 @@ def test_following_provider_guide_yields_working_calls(
     assert send(first, "INVITE", user) == 200, "an internal call does not count towards the limit"
     assert call(first, user) == 200
     assert numbers(handset) == [user] * 2
-    handset.auto_reply_status = "486 Busy Here"
+    handset.auto_reply_status = 486
     assert call(first, user) == 200
     assert numbers(voicemail) == [user]
     assert call(first, "+4940123456") == 404, "no relaying from carrier to carrier"
@@ -110,6 +110,6 @@ def test_following_provider_guide_yields_working_calls(
     assert send(first, "REGISTER") == 200
     # once the user has been replicated from the first server
     wait_for(lambda: send(second, "REGISTER") == 200)
-    handset.auto_reply_status = "200 OK"
+    handset.auto_reply_status = 200
     before = len(numbers(handset))
     wait_for(lambda: call(second, user) == 200 and len(numbers(handset)) > before)

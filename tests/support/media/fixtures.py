@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
 from proxy.sip.message import parse
 from tests.support.media.offer_answer import OfferAnswerChecker
@@ -38,7 +38,7 @@ def watch_simulated_phones(monkeypatch, checkers):
 
 def _watch_socket_phones(monkeypatch, checkers):
     send, receive = Phone.send, Phone.receive_raw
-    send_shared, on_message = SharedUdpTransport.send, AutoReplyUserAgent.on_message
+    transmit, on_message = AutoReplyUserAgent._transmit, AutoReplyUserAgent.on_message
 
     def observe(phone, data, is_sent):
         if data and b"CSeq" in data:  # not a keepalive
@@ -49,12 +49,11 @@ def _watch_socket_phones(monkeypatch, checkers):
         observe(phone, data.encode() if isinstance(data, str) else data, True)
         send(phone, data, *arguments, **options)
 
-    def send_shared_checked(transport, text, *arguments):
-        observe(text.partition("\nContact: ")[2].partition("\r")[0], text.encode(), True)
-        send_shared(transport, text, *arguments)
+    def transmit_checked(agent, data):
+        transmit(agent, observe(agent, data, True))
 
     def on_message_checked(agent, message):
-        observe(agent.contact, message.data, False)
+        observe(agent, message.data, False)
         on_message(agent, message)
 
     def receive_checked(phone, *arguments, **options):
@@ -62,7 +61,7 @@ def _watch_socket_phones(monkeypatch, checkers):
 
     monkeypatch.setattr(Phone, "send", send_checked)
     monkeypatch.setattr(Phone, "receive_raw", receive_checked)
-    monkeypatch.setattr(SharedUdpTransport, "send", send_shared_checked)
+    monkeypatch.setattr(AutoReplyUserAgent, "_transmit", transmit_checked)
     monkeypatch.setattr(AutoReplyUserAgent, "on_message", on_message_checked)
 
 
