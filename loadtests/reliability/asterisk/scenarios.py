@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
-from urllib.parse import quote
 
 from loadtests.nodes.servers import DOMAIN, wait_for, wait_until
 from loadtests.phones.phone import WAIT_TIMEOUT_S
-from loadtests.phones.wire import Dialog
+from loadtests.phones.simple_agent import format_refer_to, format_replaces
 from loadtests.reliability.asterisk.configuration import ACCOUNT, DID, EXTENSIONS, FORWARDED_DID, LANDLINE
 from loadtests.reliability.asterisk.deployment import NAT_IP, Deployment
 from loadtests.reliability.asterisk.desk_phone import DeskPhone
@@ -23,6 +21,7 @@ from loadtests.reliability.asterisk.steps import (
     dial,
     hang_up,
 )
+from loadtests.reliability.ledger.agent import Leg
 from tests.support.baresip_runner import tone_share
 
 Scenario = Callable[[Deployment], None]
@@ -43,7 +42,7 @@ def hold(site: Deployment) -> None:
     with site.desk_phone() as desk:
         call = call_desk_phone(caller, desk)
         for direction in ("sendonly", "sendrecv"):
-            assert (response := desk.request(call, "INVITE", direction=direction)).status == 200, response
+            desk.change_direction(call, direction)
         check_echo(caller, desk)
         caller.command("hangup")
         desk.expect("BYE")
@@ -53,28 +52,28 @@ def blind_transfer(site: Deployment) -> None:
     """The callee transfers the caller."""
     with site.desk_phone() as desk:
         first = call_desk_phone(site.phones[0], desk)
-        assert desk.request(first, "REFER", f"Refer-To: <sip:{site.phones[1].user}@{DOMAIN}>\r\n").status == 202
+        desk.refer(first, f"{site.phones[1].user}@{DOMAIN}")
         accept(site.phones[1])
         _complete_transfer(site, desk, first)
 
 
 def attended_transfer(site: Deployment) -> None:
     """The callee holds the caller, consults the target, and connects the two."""
-    with site.desk_phone() as desk, ThreadPoolExecutor() as pool:
+    with site.desk_phone() as desk:
         first, second = call_desk_phone(site.phones[0], desk), desk.new_dialog(site.phones[1].user)
-        assert desk.request(first, "INVITE", direction="sendonly").status == 200
-        answering = pool.submit(accept, site.phones[1])
-        assert desk.request(second, "INVITE").status == 200
-        answering.result()
+        desk.change_direction(first, "sendonly")
+        wait_for_answer = desk.begin_request(second, "INVITE")
+        accept(site.phones[1])
+        assert wait_for_answer().status == 200
         # If the REFER arrives before Asterisk has bridged the consultation, it may stop sending RTP to the transferee.
         check_echo(site.phones[1], desk)
-        refer_to = f"Refer-To: <{second.target}?Replaces={quote(_replaces(second))}>\r\n"
+        refer_to = format_refer_to(second.remote_target, second)
         assert (response := desk.request(first, "REFER", refer_to)).status == 202, response
         _complete_transfer(site, desk, first)
 
 
-def _complete_transfer(site: Deployment, transferor: DeskPhone, first: Dialog) -> None:
-    transferor.expect("NOTIFY", "SIP/2.0 200")
+def _complete_transfer(site: Deployment, transferor: DeskPhone, first: Leg) -> None:
+    transferor.take("NOTIFY", "SIP/2.0 200")
     transferor.request(first, "BYE")
     check_audio(*site.phones)
     hang_up(*site.phones)
@@ -84,22 +83,17 @@ def pickup(site: Deployment) -> None:
     """A colleague takes a ringing call by an INVITE with Replaces."""
     caller = site.phones[0]
     with site.desk_phone() as ringing, site.desk_phone(EXTENSIONS[3]) as colleague:
-        assert ringing.register().status == colleague.register().status == 200
+        ringing.register()
+        colleague.register()
         dial(caller, ringing.user)
-        invite, call = ringing.expect("INVITE"), colleague.new_dialog(ringing.user)
+        ringing_call, call = ringing.wait_for_incoming_dialog(), colleague.new_dialog(ringing.user)
         caller.wait_event("CALL_RINGING")
-        replaces = f"Replaces: {_replaces(Dialog.for_callee(invite, ringing.user))}\r\n"
+        replaces = f"Replaces: {format_replaces(ringing_call)}\r\n"
         assert (response := colleague.request(call, "INVITE", replaces)).status == 200, response
         ringing.expect("CANCEL")
-        ringing.respond(invite, "487 Request Terminated")
         check_echo(caller, colleague)
         assert colleague.request(call, "BYE").status == 200
         caller.wait_event("CALL_CLOSED")
-
-
-def _replaces(dialog: Dialog) -> str:
-    to_tag, from_tag = (each.rpartition("tag=")[2] for each in (dialog.to_header, dialog.from_header))
-    return f"{dialog.call_id};to-tag={to_tag};from-tag={from_tag}"
 
 
 # -- the edge proxy ----------------------------------------------------------------------------------------------------
@@ -114,20 +108,14 @@ def wake_app(site: Deployment) -> None:
         app.disconnect()
         dial(caller, app.user)
         assert site.push_service.received_pushes.get(timeout=WAIT_TIMEOUT_S)["prid"] == "device-token"
-        _reconnect(app)
-        app.answer(app.expect("INVITE"))
+        app.reconnect()
+        app.respond_to_call()
         check_echo(caller, app)
         if site.set_up.transport != "udp":
-            _reconnect(app)
+            app.reconnect()
         caller.command("hangup")
         app.expect("BYE")
     assert "device-token" not in site.asterisks[0].log
-
-
-def _reconnect(phone: DeskPhone) -> None:
-    phone.disconnect()
-    phone.connect()
-    assert phone.register().status == 200
 
 
 def busy_lamp(site: Deployment) -> None:
@@ -135,9 +123,9 @@ def busy_lamp(site: Deployment) -> None:
     with site.desk_phone() as desk:
         unsubscribe = _subscribe_and_refresh(desk, site.phones[1].user, "dialog", "dialog-info+xml")
         connect(site.phones[0], site.phones[1])
-        desk.expect("NOTIFY", "confirmed")
+        desk.take("NOTIFY", "confirmed")
         hang_up(*site.phones)
-        desk.expect("NOTIFY", "terminated")
+        desk.take("NOTIFY", "terminated")
         unsubscribe()
 
 
@@ -146,7 +134,7 @@ def _subscribe_and_refresh(desk: DeskPhone, number: str, event: str, body_type: 
     dialog, headers = desk.new_dialog(number), f"Event: {event}\r\nAccept: application/{body_type}\r\n"
     for _ in range(2):
         assert (response := desk.request(dialog, "SUBSCRIBE", headers + "Expires: 600\r\n")).status == 200, response
-        desk.expect("NOTIFY")
+        desk.take("NOTIFY")
     return lambda: desk.request(dialog, "SUBSCRIBE", headers + "Expires: 0\r\n")
 
 
@@ -163,8 +151,8 @@ def wrong_password(site: Deployment) -> None:
     assert not re.search("No matching endpoint|Failed to authenticate|InvalidAccountID", standby.log)
     assert "login refused" not in node.log
     with site.desk_phone() as desk:
-        desk.password = "outdated"
-        assert desk.register().status == 401
+        desk.credentials.password = "outdated"
+        desk.register(401)
     wait_for(lambda: f"login refused source={NAT_IP} user={desk.user}" in node.log)
 
 
@@ -223,14 +211,14 @@ def leave_message(site: Deployment) -> None:
     with site.desk_phone() as desk:
         mailbox = site.asterisks[0].directory / "voicemail/default" / desk.user
         count = len(list(mailbox.glob("INBOX/*.wav")))
-        assert desk.register().status == 200
+        desk.register()
         unsubscribe = _subscribe_and_refresh(desk, desk.user, "message-summary", "simple-message-summary")
         dial(caller, desk.user)
-        desk.respond(desk.expect("INVITE"), "486 Busy Here")
+        desk.respond_to_call(486)
         caller.wait_event("CALL_ESTABLISHED")
         wait_for(lambda: any(path.stat().st_size > 20_000 for path in mailbox.glob("tmp/*.wav")))
         caller.command("hangup")
-        desk.expect("NOTIFY", f"Voice-Message: {count + 1}/")
+        desk.take("NOTIFY", f"Voice-Message: {count + 1}/")
         unsubscribe()
     assert tone_share(max(mailbox.glob("INBOX/*.wav")), caller.tone)[1] > 0.8, "the message lacks the caller's tone"
 
@@ -252,9 +240,9 @@ def outlast_session_timer(site: Deployment) -> None:
     with site.desk_phone() as desk:
         call = desk.new_dialog(EXTENSIONS[3])
         assert desk.request(call, "INVITE", "Supported: timer\r\nSession-Expires: 90;refresher=uac\r\n").status == 200
-        assert desk.request(call, "REFER", f"Refer-To: <sip:{target.user}@{DOMAIN}>\r\n").status == 202
+        desk.refer(call, f"{target.user}@{DOMAIN}")
         accept(target)
-        desk.expect("NOTIFY", "SIP/2.0 200")
+        desk.take("NOTIFY", "SIP/2.0 200")
         desk.request(call, "BYE")
     assert not wait_until(lambda: not site.asterisks[0].count_channels(), 95, 5), "the session has expired"
     target.command("hangup")
@@ -278,16 +266,17 @@ def fail_over(site: Deployment) -> None:
 
 def fail_over_and_reconnect(site: Deployment) -> None:
     """Phones whose connections were lost with the active node register again, and end their call."""
-    with site.desk_phone() as caller, site.desk_phone(EXTENSIONS[3]) as callee, ThreadPoolExecutor() as pool:
-        assert caller.register().status == callee.register().status == 200
+    with site.desk_phone() as caller, site.desk_phone(EXTENSIONS[3]) as callee:
+        caller.register()
+        callee.register()
         call = caller.new_dialog(callee.user)
-        answering = pool.submit(lambda: callee.answer(callee.expect("INVITE")))
-        assert caller.request(call, "INVITE").status == 200
-        answering.result()
+        wait_for_answer = caller.begin_request(call, "INVITE")
+        callee.respond_to_call()
+        assert wait_for_answer().status == 200
         site.pair.wait_until_healthy_with_one_active_node()
         _cut_power(site)
         for phone in (caller, callee):
-            _reconnect(phone)
+            phone.reconnect()
         assert (response := caller.request(call, "BYE")).status == 200, response
         callee.expect("BYE")
 

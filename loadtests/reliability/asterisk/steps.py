@@ -6,9 +6,9 @@ from pathlib import Path
 
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones.phone import WAIT_TIMEOUT_S
-from loadtests.phones.wire import Dialog
 from loadtests.reliability.asterisk.deployment import Deployment
 from loadtests.reliability.asterisk.desk_phone import DeskPhone
+from loadtests.reliability.ledger.agent import Leg
 from tests.support.baresip_runner import Baresip
 
 
@@ -34,11 +34,11 @@ def connect(caller: Baresip, callee: Baresip, number: str = "") -> None:
     check_audio(caller, callee)
 
 
-def call_desk_phone(caller: Baresip, desk: DeskPhone) -> Dialog:
+def call_desk_phone(caller: Baresip, desk: DeskPhone) -> Leg:
     """Register a scripted phone and call it; return its side of the call."""
-    assert desk.register().status == 200
+    desk.register()
     dial(caller, desk.user)
-    dialog = desk.answer(desk.expect("INVITE"))
+    dialog = desk.respond_to_call()
     check_echo(caller, desk)
     return dialog
 
