@@ -1,5 +1,6 @@
-"""Asyncio user agents that follow the RFC 3261 timers and retransmit lost datagrams.
+"""Registrants, callees and calls in asyncio, thousands at once, which count their failures.
 
+Each call and each REGISTER has an automatic user agent of its own, so its state is freed with it.
 Like real phones, they do not give up before 64*T1 (32 s), so a failure is never the phone's fault.
 """
 
@@ -8,28 +9,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import (
-    SAMPLE_AUDIO_SDP,
-    T2,
-    TRANSACTION_TIMEOUT_S,
-    Dialog,
-    ReceivedSipMessage,
-    RetransmissionTimers,
-    SharedPhoneSocket,
-    UacTransaction,
-    build_cancel_or_failure_ack,
-    build_request,
-    build_response,
-)
+from loadtests.phones.simple_agent import SimpleAgent
+from loadtests.phones.wire import T2, TRANSACTION_TIMEOUT_S, ReceivedSipMessage, SharedPhoneSocket
+from loadtests.reliability.ledger.agent import TIMEOUT_PSEUDO_STATUS, Address, Leg
+from loadtests.reliability.ledger.scheduler import Scheduler
 
 MAX_REGISTER_RETRIES = 20  # consecutive REGISTER retries, for example after 503
+_FINAL_RESPONSE_TIMEOUT_S = 2 * TRANSACTION_TIMEOUT_S  # includes a challenge, or the ringing
 _unique_id_counter = itertools.count(1)
 
 
@@ -50,18 +43,69 @@ class TrafficCounters:
     failures: list[str] = field(default_factory=list)
 
 
-def respond_in_dialog(phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage, is_call_active: bool) -> None:
-    """Respond to a request with 200 if its call is up, otherwise with 481."""
-    if not packet.status and packet.method != "ACK":
-        status, body = (
-            "200 OK" if is_call_active else "481 No Such Call",
-            SAMPLE_AUDIO_SDP * (packet.method == "INVITE"),
-        )
-        phone_socket.send(build_response(phone_socket, packet, status, packet.get("call-id"), body))
+async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
+    """Return True if the event is set within `seconds`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()
+
+
+class _EventLoopScheduler(Scheduler):
+    """The clock and the timers of the running event loop."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.call_at, self.call_later = self._loop.call_at, self._loop.call_later
+
+    @property
+    def now(self) -> float:
+        return self._loop.time()
+
+
+class _SocketAgent(SimpleAgent):
+    """A user agent on a shared socket, whose requests can be awaited."""
+
+    def __init__(
+        self, user: str, phone_socket: SharedPhoneSocket, domain: str = DOMAIN, destination: Address | None = None
+    ) -> None:
+        def send(data: bytes) -> None:
+            phone_socket.send(data.decode(), destination)
+
+        super().__init__(user, phone_socket.address, _EventLoopScheduler(), send, domain)
+        self.phone_socket = phone_socket
+        self.ack_received_event, self.bye_received_event = asyncio.Event(), asyncio.Event()
+
+    def on_message(self, message: ReceivedSipMessage) -> None:
+        super().on_message(message)
+        if not message.status and message.method in ("ACK", "BYE"):
+            (self.ack_received_event if message.method == "ACK" else self.bye_received_event).set()
+
+    async def request(
+        self, leg: Leg, method: str, headers: str = "", timeout_s: float = _FINAL_RESPONSE_TIMEOUT_S
+    ) -> ReceivedSipMessage | None:
+        """Send a request and return its final response, or None on timeout. An initial request reuses
+        the last challenge.
+        """
+        responses, is_completed = [], asyncio.Event()
+
+        def on_response(status: int, response: ReceivedSipMessage | None) -> None:
+            if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
+                responses.append(response)
+                is_completed.set()
+
+        if method == "CANCEL":
+            self.cancel(leg, on_response)
+        elif self.credentials and "tag=" not in leg.to_header:
+            authorization = self.credentials.authorization_header(method, leg.remote_target, self._new_unique_id())
+            self.start_request(leg, method, on_response, headers, authorization)
+        else:
+            self.start_request(leg, method, on_response, headers)
+        return responses[0] if await wait_for_event(is_completed, timeout_s) else None
 
 
 class Registrant:
-    """A user agent with one AoR and one contact that tracks what the registrar confirmed.
+    """A phone with one AoR and one contact that tracks what the registrar confirmed.
 
     With `should_retry_on_timeout` it retries after a 32 s timeout; otherwise the timeout is a
     failure.
@@ -78,6 +122,7 @@ class Registrant:
     ) -> None:
         self.should_retry_on_timeout, self.credentials = (should_retry_on_timeout, credentials or Credentials(user, ""))
         self.user, self.phone_socket, self.counters, self.domain = (user, phone_socket, counters, domain)
+        self.contact_parameters = ""  # of the URI
         self.has_binding: bool | None = False  # None: unknown, the last REGISTER failed
         self.restart()
 
@@ -89,7 +134,7 @@ class Registrant:
 
     @property
     def contact(self) -> str:
-        return f"sip:{self.user}@{self.phone_socket.address}"
+        return f"sip:{self.user}@{self.phone_socket.address}{self.contact_parameters}"
 
     async def register(self, expires: int) -> None:
         """Register, retrying as needed, and record in `has_binding` whether a binding now exists.
@@ -122,42 +167,36 @@ class Registrant:
             self.counters.unregistration_count += 1
 
     async def send_register(
-        self, expires: int, timeout_s: float = TRANSACTION_TIMEOUT_S, destination: tuple[str, int] | None = None
+        self, expires: int, timeout_s: float = _FINAL_RESPONSE_TIMEOUT_S, destination: Address | None = None
     ) -> ReceivedSipMessage | None:
         """Send a REGISTER, again with credentials if challenged; return the final response."""
-        address, uri = f"<sip:{self.user}@{self.domain}>", f"sip:{self.domain}"
-        for is_last in (False, True):
-            self.cseq += 1
-            extra = f"Contact: <{self.contact}>\r\nExpires: {expires}\r\n"
-            extra += self.credentials.authorization_header("REGISTER", uri, f"{self.cseq}")
-            call = (self.call_id, self.cseq, f"{address};tag={self.user}", address)
-            transaction = UacTransaction(
-                self.phone_socket, build_request(self.phone_socket, "REGISTER", uri, *call, extra), destination
-            )
-            response = await transaction.send_and_await_final(timeout_s)
-            self.counters.retransmissions += transaction.retransmissions
-            if is_last or response is None or not self.credentials.store_challenge(response):
-                break
-        return response
+        agent = _SocketAgent(self.user, self.phone_socket, self.domain, destination)
+        agent.credentials, agent.contact = self.credentials, self.contact
+        names = f"<{agent.aor}>;tag={self.user}", f"<{agent.aor}>"
+        leg = Leg(agent, self.call_id, *names, f"sip:{self.domain}", local_cseq=self.cseq)
+        agent.phone_socket.handlers_by_call_id[leg.call_id] = agent.on_message
+        try:
+            return await agent.request(leg, "REGISTER", f"Expires: {expires}\r\n", timeout_s)
+        finally:
+            agent.is_offline, self.cseq = True, leg.local_cseq
+            agent.phone_socket.handlers_by_call_id.pop(leg.call_id, None)
+            self.counters.retransmissions += agent.timer_retransmissions
 
 
-class IncomingCall:
-    """The callee's state of one call."""
+class IncomingCall(_SocketAgent):
+    """The callee's side of one call, which rings at once."""
 
-    def __init__(self, invite: ReceivedSipMessage) -> None:
-        self.invite, self.id = invite, invite.get("call-id")
-        self.scenario_name = self.id.partition("-")[0]
-        self.last_response = ""  # response to resend for a retransmitted INVITE
-        self.ack_received_event, self.ended_event = asyncio.Event(), asyncio.Event()
-
-    @property
-    def is_ringing(self) -> bool:
-        """Whether the last response sent was provisional."""
-        return self.last_response.startswith("SIP/2.0 1")
+    def __init__(self, phone_socket: SharedPhoneSocket, invite: ReceivedSipMessage) -> None:
+        super().__init__("callee", phone_socket)
+        self.invite, self.call_id = invite, invite.get("call-id")
+        self.scenario_name = self.call_id.partition("-")[0]
+        self.on_incoming_call = lambda leg, _: self.send_180_ringing(leg)
+        self.on_message(invite)
+        (self.leg,) = self._legs.values()
 
 
 class Callee:
-    """A UAS that handles every call on its socket and follows the server transaction timers."""
+    """Handles every incoming call on a socket."""
 
     accepted_bye_statuses: tuple[int, ...] = (200,)  # acceptable statuses for the callee's BYE
 
@@ -168,39 +207,22 @@ class Callee:
         phone_socket.default_handler = self.on_sip_message
 
     def on_sip_message(self, message: ReceivedSipMessage) -> None:
-        """Handle a message that belongs to none of this phone's client transactions: a request, or
-        a retransmitted response.
-        """
+        """Pass a message to its call, or start a call."""
         call = self.calls.get(message.get("call-id"))
-        if message.method == "INVITE" and not (message.status or message.tag("to")):
-            self.on_invite(message, call)
-            return
-        has_ended = call is not None and call.ended_event.is_set()
-        respond_in_dialog(self.phone_socket, message, not (message.method == "OPTIONS" and has_ended))
-        if call is None or message.status:
-            return
-        if message.method == "ACK":
-            call.ack_received_event.set()
-        elif message.method == "BYE":
-            call.ended_event.set()
-        elif message.method == "CANCEL" and call.is_ringing:
-            self._spawn_task(self.send_final_response(call, "487 Request Terminated"))
-
-    def on_invite(self, packet: ReceivedSipMessage, call: IncomingCall | None) -> None:
-        """Handle an initial INVITE: a new call, a retransmission or a merged request."""
-        if call is None:
-            call = self.calls[packet.get("call-id")] = IncomingCall(packet)
-            self.send_180_ringing(call)
+        is_initial_invite = message.method == "INVITE" and not (message.status or message.tag("to"))
+        if call is None and is_initial_invite:
+            call = self.calls[message.get("call-id")] = IncomingCall(self.phone_socket, message)
             if call.scenario_name != "cancel":
                 self._spawn_task(self.answer_or_reject(call))
+        elif call is None:
+            _SocketAgent("callee", self.phone_socket).on_message(message)
+        elif is_initial_invite:  # a merged request is counted, and treated as a retransmission
+            self.counters.merged_request_count += message.branch != call.invite.branch
+            call.on_message(call.invite)
         else:
-            self.counters.merged_request_count += packet.branch != call.invite.branch
-            if call.last_response:
-                self.phone_socket.send(call.last_response)
-
-    def send_180_ringing(self, call: IncomingCall) -> None:
-        call.last_response = build_response(self.phone_socket, call.invite, "180 Ringing", call.id)
-        self.phone_socket.send(call.last_response)
+            if message.method == "CANCEL" and not call.leg.invite_final_status:
+                self._spawn_task(self._expect_ack(call))
+            call.on_message(message)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         """Answer an incoming call or reject it as busy.
@@ -208,24 +230,18 @@ class Callee:
         The response is 486 if the test caller's Call-ID starts with "busy-", and otherwise 200.
         """
         await asyncio.sleep(self.rng.uniform(0.02, 0.6))
-        await self.send_final_response(call, "486 Busy Here" if call.scenario_name == "busy" else "200 OK")
+        await self.send_final_response(call, 486 if call.scenario_name == "busy" else 200)
 
-    async def send_final_response(self, call: IncomingCall, status: str = "200 OK") -> None:
-        """Send a final response and retransmit it until the ACK arrives (timers G and H)."""
-        body = SAMPLE_AUDIO_SDP if status.startswith("2") else ""
-        call.last_response = final = build_response(self.phone_socket, call.invite, status, call.id, body)
-        timers = RetransmissionTimers(time.monotonic())
-        self.phone_socket.send(final)
-        while not timers.has_timed_out(now := time.monotonic()):
-            try:
-                async with asyncio.timeout(timers.next_event_time() - now):
-                    await call.ack_received_event.wait()
-                return
-            except TimeoutError:
-                if timers.advance_if_retransmit_due(time.monotonic()):
-                    self.counters.retransmissions += 1
-                    self.phone_socket.send(final)
-        self.counters.failures.append(f"callee {call.id}: no ACK for {status}")
+    async def send_final_response(self, call: IncomingCall, status: int = 200) -> None:
+        """Send a final response, unless the call has been cancelled, and wait for the ACK."""
+        if not call.leg.invite_final_status:
+            call.send_final_response(call.leg, status)
+            await self._expect_ack(call)
+
+    async def _expect_ack(self, call: IncomingCall) -> None:
+        if not await wait_for_event(call.ack_received_event, TRANSACTION_TIMEOUT_S):
+            self.counters.failures.append(f"callee {call.call_id}: no ACK for {call.leg.invite_final_status}")
+        self.counters.retransmissions += call.timer_retransmissions
 
     def _spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(coroutine)
@@ -233,195 +249,100 @@ class Callee:
         task.add_done_callback(self.tasks.discard)
 
     async def hang_up(self, call: IncomingCall) -> None:
-        """Send the callee's BYE along the route set. It may cross the caller's BYE."""
-        text = Dialog.for_callee(call.invite, call.id).build_in_dialog_request(self.phone_socket, "BYE")
-        response = await UacTransaction(self.phone_socket, text).send_and_await_final()
-        if not call.ended_event.is_set() and (response is None or response.status not in self.accepted_bye_statuses):
-            self.counters.failures.append(f"callee {call.id}: BYE: {response and response.start_line}")
+        """Send the callee's BYE. It may cross the caller's BYE."""
+        response = await call.request(call.leg, "BYE")
+        if not call.bye_received_event.is_set() and not (response and response.status in self.accepted_bye_statuses):
+            self.counters.failures.append(f"callee {call.call_id}: BYE: {response and response.start_line}")
 
 
-class OutgoingCall:
+class OutgoingCall(_SocketAgent):
     """An outgoing call to a registered callee, from INVITE to the end."""
 
     # expected final status per call kind
     expected_status_by_call_kind: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}
+    final_response_timeout_s = _FINAL_RESPONSE_TIMEOUT_S
 
     def __init__(
         self,
         phone_socket: SharedPhoneSocket,
-        user: str,
+        callee: str,
         scenario_name: str,
         counters: TrafficCounters,
         rng: random.Random,
         credentials: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
-        self.phone_socket, self.user, self.scenario_name, self.counters, self.rng = (
-            phone_socket,
-            user,
-            scenario_name,
-            counters,
-            rng,
-        )
-        self.credentials = credentials or Credentials("caller", "")
-        self.call_id = f"{scenario_name}-{next(_unique_id_counter)}@{phone_socket.address}"
-        uri = f"sip:{user}@{domain}"
-        from_header = f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_id_counter)}"
-        self.dialog = Dialog(self.call_id, from_header, f"<{uri}>", uri)
-        self.is_in_setup = self.has_ended = False
-        self.remote_hang_up_event = asyncio.Event()  # by the remote party
-        self.ack_text = ""
-        self.transaction = self.create_invite_transaction()
-        # retransmissions of all requests except the latest INVITE
-        self.other_requests_retransmit_count = 0
-        phone_socket.handlers_by_call_id[self.call_id] = self.on_sip_message
-
-    def create_invite_transaction(self) -> UacTransaction:
-        """Create the client transaction for the initial INVITE or a re-INVITE."""
-        extra = f"Contact: <sip:{self.credentials.user}@{self.phone_socket.address}>\r\n"
-        if "tag=" not in self.dialog.to_header:
-            extra += self.credentials.authorization_header("INVITE", self.dialog.target, self.call_id)
-        return UacTransaction(
-            self.phone_socket,
-            self.dialog.build_in_dialog_request(self.phone_socket, "INVITE", 0, extra, SAMPLE_AUDIO_SDP),
-        )
-
-    def on_sip_message(self, message: ReceivedSipMessage) -> None:
-        """Handle a request from the remote party or a retransmitted response."""
-        respond_in_dialog(self.phone_socket, message, not self.has_ended)
-        if message.method == "BYE" and not message.status:
-            self.remote_hang_up_event.set()
-        elif message.method == "INVITE" and message.status >= 200 and self.ack_text:
-            self.phone_socket.send(self.ack_text)
+        credentials = credentials or Credentials("caller", "")
+        super().__init__(credentials.user, phone_socket, domain)
+        self.callee, self.scenario_name, self.counters, self.rng = callee, scenario_name, counters, rng
+        self.credentials, self.is_in_setup = credentials, False
+        self.leg = self.new_leg(f"sip:{callee}@{domain}")
+        self.leg.call_id = self.call_id = f"{scenario_name}-{next(_unique_id_counter)}@{phone_socket.address}"
+        phone_socket.handlers_by_call_id[self.call_id] = self.on_message
 
     def record_failure(self, description: str) -> None:
         self.counters.failures.append(f"call {self.call_id}: {description}")
 
     async def run(self) -> None:
         """Run the whole call and record failures in the counters."""
-        self.is_in_setup = True
         try:
             await self.place_call()
         finally:
-            self.is_in_setup = False
-            self.counters.retransmissions += self.transaction.retransmissions + self.other_requests_retransmit_count
-            self.counters.calls_with_retransmission += self.has_retransmitted
-
-    @property
-    def has_retransmitted(self) -> bool:
-        """Whether any request of the call had to be retransmitted."""
-        return self.transaction.retransmissions + self.other_requests_retransmit_count > 0
+            self.counters.retransmissions += self.timer_retransmissions
+            self.counters.calls_with_retransmission += self.timer_retransmissions > 0
 
     async def place_call(self) -> None:
         """Send the INVITE, then complete or cancel the call as its scenario (`scenario_name`) prescribes."""
-        self.transaction.send()
-        if self.scenario_name == "cancel" and not await self.cancel():
-            return
-        await self.await_final_response()
+        cancels: list[asyncio.Task[None]] = []
 
-    async def next_response(
-        self, min_status: int = 200, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S
-    ) -> ReceivedSipMessage | None:
-        """Return the next response with status >= `min_status`, authenticating if challenged."""
-        response = await self.transaction.next_response(min_status, timeout_s)
-        if response is not None and self.dialog.cseq == 1 and self.credentials.store_challenge(response):
-            self.send_ack_for_failure(response)
-            self.other_requests_retransmit_count += self.transaction.retransmissions
-            self.dialog.cseq += 1
-            self.transaction = self.create_invite_transaction()
-            self.transaction.send()
-            response = await self.transaction.next_response(min_status, timeout_s)
-        return response
+        async def give_up() -> None:
+            await asyncio.sleep(self.rng.uniform(0.0, 0.3))
+            await self.request_in_call("CANCEL")
 
-    async def connect(self, on_ringing: Callable[[], None] = lambda: None) -> int:
-        """Send the INVITE, ACK the final response and return its status, or 0 on timeout.
+        def on_ringing() -> None:
+            if self.scenario_name == "cancel":
+                cancels.append(asyncio.create_task(give_up()))
 
-        `on_ringing` is called when the first response of 180 or higher arrives, or that wait times
-        out.
-        """
-        self.transaction.send()
-        response = await self.next_response(180)
-        on_ringing()
-        if response is not None and response.status < 200:
-            response = await self.next_response()
-        if response is None:
-            return 0
-        if response.status < 300:
-            self.acknowledge(response)
+        status = await self.connect(on_ringing)
+        await asyncio.gather(*cancels)
+        if status != self.expected_status_by_call_kind.get(self.scenario_name, 200):
+            self.record_failure(f"{status or 'no final response'}")
+        elif status == 200:
+            await self.talk_and_hang_up()
         else:
-            self.send_ack_for_failure(response)
-        return response.status
-
-    async def await_final_response(self, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S) -> None:
-        """Wait for the final response to the INVITE. If it is the expected one, ACK it and, after a
-        200, talk and hang up. Otherwise record a failure.
-        """
-        final = await self.next_response(200, timeout_s)
-        if final is None:
-            self.record_failure("no final response")
-        elif final.status != self.expected_status_by_call_kind.get(self.scenario_name, 200):
-            self.record_failure(final.start_line)
-        elif final.status == 200:
-            await self.send_ack_then_bye(final)
-        else:
-            self.send_ack_for_failure(final)
             self.counters.busy_call_count += self.scenario_name == "busy"
             self.counters.cancelled_call_count += self.scenario_name != "busy"
 
-    def send_ack_for_failure(self, final_response: ReceivedSipMessage) -> None:
-        """Send the hop-by-hop ACK for a failure response."""
-        self.ack_text = build_cancel_or_failure_ack(
-            self.phone_socket, "ACK", self.transaction.request_text, final_response.get("to")
-        )
-        self.phone_socket.send(self.ack_text)
+    async def connect(self, on_ringing: Callable[[], None] = lambda: None) -> int:
+        """Send the INVITE and return its final status, or 0 on timeout. `on_ringing` is called for the first 18x."""
 
-    async def cancel(self) -> bool:
-        if await self.transaction.next_response(180) is None:
-            self.record_failure("no ringing")
-            return False
-        await asyncio.sleep(self.rng.uniform(0.0, 0.3))
-        return await self.send_request("CANCEL") == 200
+        def on_event(event: str) -> None:
+            if event == "ringing":
+                self.leg.on_event = lambda _: None
+                on_ringing()
 
-    async def send_request(self, method: str, *tolerated: int) -> int:
+        self.leg.on_event, self.is_in_setup = on_event, True
+        response = await self.request(self.leg, "INVITE", timeout_s=self.final_response_timeout_s)
+        self.is_in_setup = False
+        return response.status if response else 0
+
+    async def request_in_call(self, method: str, *tolerated: int) -> int:
         """Send a request in this call and return its status, or 0 on timeout.
 
         A timeout is recorded as a failure. So is any status that is neither 200 nor listed in
         `tolerated`.
         """
-        self.has_ended = self.has_ended or method in ("BYE", "CANCEL")
-        self.dialog.cseq += method != "CANCEL"
-        if method == "INVITE":
-            transaction = self.create_invite_transaction()
-        elif method == "CANCEL":
-            transaction = UacTransaction(
-                self.phone_socket, build_cancel_or_failure_ack(self.phone_socket, method, self.transaction.request_text)
-            )
-        else:
-            transaction = UacTransaction(
-                self.phone_socket, self.dialog.build_in_dialog_request(self.phone_socket, method)
-            )
-        response = await transaction.send_and_await_final()
-        self.other_requests_retransmit_count += transaction.retransmissions
+        response = await self.request(self.leg, method)
         if response is None or response.status not in (200, *tolerated):
             self.record_failure(f"{method}: {response.start_line if response else 'no answer'}")
-        elif method == "INVITE" and response.status == 200:
-            self.acknowledge(response)
         return response.status if response else 0
 
     async def sleep_for_call_duration(self) -> None:
         """Sleep for as long as the simulated parties talk, before the call is hung up."""
         await asyncio.sleep(self.rng.uniform(0.0, 0.4))
 
-    def acknowledge(self, answer: ReceivedSipMessage) -> None:
-        """ACK a 2xx along the recorded route."""
-        self.dialog.update_from_2xx(answer)
-        self.ack_text = self.dialog.build_in_dialog_request(self.phone_socket, "ACK")
-        self.phone_socket.send(self.ack_text)
-        self.is_in_setup = False
-
-    async def send_ack_then_bye(self, final_response: ReceivedSipMessage) -> None:
-        """ACK the 2xx, stay in the call briefly, and send BYE."""
-        self.acknowledge(final_response)
+    async def talk_and_hang_up(self) -> None:
+        """Stay in the call briefly, and send BYE."""
         await self.sleep_for_call_duration()
-        if await self.send_request("BYE") == 200:
+        if await self.request_in_call("BYE") == 200:
             self.counters.answered_call_count += 1

@@ -21,7 +21,7 @@ import gevent
 from locust import User
 
 from loadtests.nodes.servers import hostport
-from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters, wait_for_event
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
@@ -80,24 +80,20 @@ class _LocustCallee(Callee):
         self.user = user
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        is_busy = any(
-            incoming_call is not call and not incoming_call.ended_event.is_set()
-            for incoming_call in self.calls.values()
-        )
+        is_busy = any(other is not call and not other.leg.ended_at for other in self.calls.values())
         await asyncio.sleep(0 if is_busy else self.rng.uniform(0.1, 1.5))
-        if call.is_ringing:
-            await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
+        await self.send_final_response(call, 486 if is_busy else 200)
         if self.counters.failures:
             with self.user.time_and_report_to_locust("ACK", "of the callee's final response", self.counters):
                 pass
-        elif call.last_response.startswith("SIP/2.0 2"):
+        elif call.leg.invite_final_status == 200:
             talk_s = self.rng.uniform(0.5, 3) if self.rng.random() < _CALLEE_HANGUP_RATIO else _MAX_CALL_DURATION_S
-            if not await wait_for_event(call.ended_event, talk_s):
+            if not await wait_for_event(call.bye_received_event, talk_s):
                 with self.user.time_and_report_to_locust("BYE", "call", self.counters):
                     await self.hang_up(call)
-        call.ended_event.set()
+        call.leg.end("own BYE")
         await asyncio.sleep(TRANSACTION_TIMEOUT_S)  # keep the call for late retransmissions
-        del self.calls[call.id]
+        del self.calls[call.call_id]
 
 
 class SipUser(User):
@@ -195,9 +191,9 @@ class SipUser(User):
         call = self.create_call(user)
         if await self.send_invite_and_wait(call, 486) != 200:
             return
-        if with_reinvite and not await wait_for_event(call.remote_hang_up_event, talk_s / 2):
+        if with_reinvite and not await wait_for_event(call.bye_received_event, talk_s / 2):
             await self.send_request(call, "INVITE", "re-INVITE")
-        if not await wait_for_event(call.remote_hang_up_event, talk_s / 2 if with_reinvite else talk_s):
+        if not await wait_for_event(call.bye_received_event, talk_s / 2 if with_reinvite else talk_s):
             await self.send_request(call, "BYE", "call")
 
     async def call_then_cancel(self, user: str, timeout_s: float) -> None:
@@ -212,7 +208,7 @@ class SipUser(User):
         on_ringing = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
         status = await self.send_invite_and_wait(call, 486, 487, on_ringing=on_ringing)
         await asyncio.gather(*cancels)
-        if status == 200 and not call.remote_hang_up_event.is_set():
+        if status == 200 and not call.bye_received_event.is_set():
             await self.send_request(call, "BYE", "call")
 
     def create_call(self, user: str) -> OutgoingCall:
@@ -237,7 +233,7 @@ class SipUser(User):
 
             status = await call.connect(on_first_response)
             # the callee has unregistered in the meantime
-            if call.user not in self.users_available_as_callee:
+            if call.callee not in self.users_available_as_callee:
                 tolerated += (404, 480)
             if status not in (200, *tolerated):
                 call.record_failure(f"{status or 'no answer'}")
@@ -248,16 +244,9 @@ class SipUser(User):
         response is tolerated if the other party ended the call at the same moment.
         """
         with self.time_and_report_to_locust(method, statistic_name, call.counters):
-            status = await call.send_request(method, *(_BYE_GLARE_STATUSES if method != "CANCEL" else (481,)))
-            if status != 200 and method != "CANCEL" and not call.remote_hang_up_event.is_set():
+            status = await call.request_in_call(method, *(_BYE_GLARE_STATUSES if method != "CANCEL" else (481,)))
+            if status != 200 and method != "CANCEL" and not call.bye_received_event.is_set():
                 call.record_failure(f"{status}")
-
-
-async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
-    """Return True if the event is set within `seconds`."""
-    with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(event.wait(), seconds)
-    return event.is_set()
 
 
 def _send_nat_keepalives(phone_socket: SharedPhoneSocket) -> None:

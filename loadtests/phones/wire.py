@@ -1,4 +1,4 @@
-"""Minimal SIP for the simulated phones: messages, a socket and client transactions."""
+"""Minimal SIP for the simulated phones: messages, a shared socket and dialog state."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ import asyncio
 import itertools
 import re
 import socket
-import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol, cast
 
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 
 T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
-RINGING_TIMEOUT_S = 180.0  # how long an INVITE may ring after a provisional response
 # receive buffer; many phones share a socket and the machine may be busy
 RECEIVE_BUFFER_BYTES = 4 << 20
 SAMPLE_AUDIO_SDP = "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\nm=audio 9 RTP/AVP 0\r\n"
@@ -81,19 +79,15 @@ def _header_parameter(value: str, name: str) -> str:
 class SharedPhoneSocket(asyncio.DatagramProtocol):
     """A UDP socket shared by simulated phones.
 
-    A response goes to its client transaction. Any other message goes to the owner of its Call-ID,
-    or else to `default_handler`.
+    A message goes to the owner of its Call-ID, or else to `default_handler`.
     """
 
     def __init__(self, server: tuple[str, int]) -> None:
         self.server = server
         self.address = ""
-        # by branch and method
-        self.transactions: dict[tuple[str, str], Callable[[ReceivedSipMessage], None]] = {}
         self.handlers_by_call_id: dict[str, Callable[[ReceivedSipMessage], None]] = {}
         self.default_handler: Callable[[ReceivedSipMessage], None] = lambda _: None
         self.transport: asyncio.DatagramTransport | None = None
-        self.sent_count = 0
 
     @classmethod
     async def open(cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0) -> SharedPhoneSocket:
@@ -110,11 +104,9 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
         packet = ReceivedSipMessage(data)
-        transaction = self.transactions.get((packet.branch, packet.method)) if packet.status else None
-        (transaction or self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler))(packet)
+        self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler)(packet)
 
     def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
-        self.sent_count += 1
         if self.transport and not self.transport.is_closing():
             self.transport.sendto(text.encode(), destination or self.server)
 
@@ -127,102 +119,6 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
     def close(self) -> None:
         if self.transport:
             self.transport.close()
-
-
-@dataclass
-class RetransmissionTimers:
-    """The retransmission and timeout timers of a message sent over UDP.
-
-    For an INVITE these are timers A and B (RFC 3261 §17.1.1.2). Otherwise they are E and F for
-    other requests (§17.1.2.2), or G and H for a final response to an INVITE (§17.2.1, §13.3.1.4).
-    """
-
-    started_at: float
-    is_invite: bool = False
-    timeout_s: float = TRANSACTION_TIMEOUT_S
-    interval_s: float = T1
-    # next retransmission; None if there is none
-    next_retransmit_at: float | None = field(init=False)
-    deadline: float = field(init=False)
-    retransmission_count: int = 0
-
-    def __post_init__(self) -> None:
-        self.next_retransmit_at = self.started_at + T1
-        self.deadline = self.started_at + self.timeout_s
-
-    def next_event_time(self) -> float:
-        """Return the time of the next retransmission or of the timeout."""
-        return self.deadline if self.next_retransmit_at is None else min(self.next_retransmit_at, self.deadline)
-
-    def on_provisional_response(self, now: float) -> None:
-        """Adjust the timers after a provisional response. An INVITE is no longer retransmitted, and
-        other requests are retransmitted at intervals of T2.
-        """
-        if self.is_invite:
-            self.next_retransmit_at, self.deadline = None, now + RINGING_TIMEOUT_S
-        else:
-            self.interval_s = T2
-
-    def advance_if_retransmit_due(self, now: float) -> bool:
-        """Return True and advance the timer if a retransmission is due."""
-        if self.has_timed_out(now) or self.next_retransmit_at is None or now < self.next_retransmit_at:
-            return False
-        doubled = self.interval_s * 2
-        self.interval_s = doubled if self.is_invite else min(doubled, T2)
-        self.next_retransmit_at += self.interval_s
-        self.retransmission_count += 1
-        return True
-
-    def has_timed_out(self, now: float) -> bool:
-        """Return True if the transaction has timed out (timer B, F or H)."""
-        return now >= self.deadline
-
-
-class UacTransaction:
-    """A client transaction that retransmits on timer A or E and queues the responses."""
-
-    def __init__(
-        self, phone_socket: SharedPhoneSocket, request_text: str, destination: tuple[str, int] | None = None
-    ) -> None:
-        self.phone_socket, self.request_text, self.destination = (phone_socket, request_text, destination)
-        request = ReceivedSipMessage(request_text.encode())
-        self.branch_and_method = request.branch, request.method
-        self.responses: asyncio.Queue[ReceivedSipMessage] = asyncio.Queue()
-        self.retransmissions = 0
-
-    def send(self) -> None:
-        """Send the request, or force a retransmission."""
-        self.phone_socket.transactions[self.branch_and_method] = self.responses.put_nowait
-        self.phone_socket.send(self.request_text, self.destination)
-
-    async def next_response(
-        self, min_status: int = 200, timeout_s: float = TRANSACTION_TIMEOUT_S
-    ) -> ReceivedSipMessage | None:
-        """Return the next response with status >= `min_status`, or None on timeout."""
-        timers = RetransmissionTimers(time.monotonic(), self.branch_and_method[1] == "INVITE", timeout_s)
-        deadline = timers.deadline
-        while not timers.has_timed_out(now := time.monotonic()):
-            try:
-                async with asyncio.timeout(timers.next_event_time() - now):
-                    packet = await self.responses.get()
-            except TimeoutError:
-                if timers.advance_if_retransmit_due(time.monotonic()):
-                    self.retransmissions += 1
-                    self.phone_socket.send(self.request_text, self.destination)
-                continue
-            if packet.status >= 200:
-                self.phone_socket.transactions.pop(self.branch_and_method, None)
-            if packet.status >= min_status:
-                return packet
-            timers.on_provisional_response(time.monotonic())
-            timers.deadline = deadline  # ringing does not extend the deadline
-        self.phone_socket.transactions.pop(self.branch_and_method, None)
-        return None
-
-    async def send_and_await_final(self, timeout_s: float = TRANSACTION_TIMEOUT_S) -> ReceivedSipMessage | None:
-        """Send the request and return its final response, or None on timeout."""
-        self.send()
-        return await self.next_response(200, timeout_s)
 
 
 class HasLocalAddress(Protocol):

@@ -31,8 +31,8 @@ from typing import Any, ClassVar
 
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
-from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, ReceivedSipMessage, SharedPhoneSocket, build_response
+from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters, wait_for_event
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 POLICY = """
@@ -92,7 +92,6 @@ _ENDING_BY_CALL_KIND = {
     "cancel": _ExpectedCallEnding(487, "Cancelled", 487, 1),
     "silent": _ExpectedCallEnding(408, "Failed", 408, 1),
 }
-_FAILURE_STATUS_BY_CALL_KIND = {"busy": "486 Busy Here", "decline": "603 Decline", "gone": "480 Gone"}
 
 
 class ScriptedCallee(Callee):
@@ -122,13 +121,12 @@ class ScriptedCallee(Callee):
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await asyncio.sleep(self.rng.uniform(0.02, 0.4))
         if call.scenario_name == "noack":
-            call.last_response = build_response(self.phone_socket, call.invite, "200 OK", call.id, SAMPLE_AUDIO_SDP)
-            for _ in range(int(_NO_ACK_TIMEOUT_S / T1)):
-                self.phone_socket.send(call.last_response)
-                await asyncio.sleep(T1)
+            call.send_final_response(call.leg, 200)
+            await asyncio.sleep(_NO_ACK_TIMEOUT_S)
+            call.leg.invite.is_retransmitting = False
             await self.hang_up(call)
             return
-        await self.send_final_response(call, _FAILURE_STATUS_BY_CALL_KIND.get(call.scenario_name, "200 OK"))
+        await self.send_final_response(call, _ENDING_BY_CALL_KIND[call.scenario_name].final_status)
         if call.scenario_name == "callee":
             await self.hang_up_event.wait()
             await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
@@ -141,24 +139,22 @@ class ScriptedOutgoingCall(OutgoingCall):
     expected_status_by_call_kind: ClassVar = {
         scenario_name: ending.final_status for scenario_name, ending in _ENDING_BY_CALL_KIND.items()
     }
+    final_response_timeout_s = 100.0
 
     def __init__(self, phone_socket: SharedPhoneSocket, user: str, scenario_name: str, callee: ScriptedCallee) -> None:
         super().__init__(phone_socket, user, scenario_name, callee.counters, callee.rng)
         self.hang_up_event, self.max_hang_up_delay_s = (callee.hang_up_event, callee.max_hang_up_delay_s)
 
-    async def await_final_response(self, timeout_s: float = 100.0) -> None:
-        await super().await_final_response(timeout_s)
+    def _transmit(self, data: bytes) -> None:
+        if self.scenario_name != "noack" or not data.startswith(b"ACK "):
+            super()._transmit(data)
 
-    async def send_ack_then_bye(self, final_response: ReceivedSipMessage) -> None:
+    async def talk_and_hang_up(self) -> None:
         if self.scenario_name == "caller":
-            await super().send_ack_then_bye(final_response)
-            return
-        if self.scenario_name != "noack":
-            self.acknowledge(final_response)
-        try:
-            await asyncio.wait_for(self.remote_hang_up_event.wait(), 60.0 if self.scenario_name == "noack" else 400.0)
+            await super().talk_and_hang_up()
+        elif await wait_for_event(self.bye_received_event, 60.0 if self.scenario_name == "noack" else 400.0):
             self.counters.answered_call_count += 1
-        except TimeoutError:
+        else:
             self.record_failure("neither party hung up")
 
     async def sleep_for_call_duration(self) -> None:

@@ -26,7 +26,7 @@ from typing import Any
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import ServerFailed, wait_until
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
-from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, ReceivedSipMessage, SharedPhoneSocket
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 # -- A carrier with a concurrent call limit that records every violation --------------------------
@@ -55,14 +55,14 @@ class Carrier(Callee):
 
     def on_sip_message(self, message: ReceivedSipMessage) -> None:
         super().on_sip_message(message)
-        self.active_calls = {call for call in self.active_calls if not call.ended_event.is_set()}
+        self.active_calls = {call for call in self.active_calls if not call.bye_received_event.is_set()}
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         self.active_calls.add(call)
         self.total_calls += 1
         self.peak_calls = max(self.peak_calls, len(self.active_calls))
         if len(self.active_calls) > self.max_concurrent_calls:
-            self.call_ids_over_limit.append(call.id)
+            self.call_ids_over_limit.append(call.call_id)
         await self.send_final_response(call)
         if not call.ack_received_event.is_set():
             self.active_calls.discard(call)
@@ -76,17 +76,12 @@ class CallAttempt(OutgoingCall):
         self.is_rejected = False
 
     async def place_call(self) -> None:
-        self.transaction.send()
-        final = await self.transaction.next_response(200, 2 * TRANSACTION_TIMEOUT_S)
-        if final is None:
-            self.record_failure("no final response")
-        elif final.status == 200:
-            await self.send_ack_then_bye(final)
-        else:
-            self.is_rejected = final.status == 503
-            self.send_ack_for_failure(final)
-            if not self.is_rejected:
-                self.record_failure(final.start_line)
+        status = await self.connect()
+        self.is_rejected = status == 503
+        if status == 200:
+            await self.talk_and_hang_up()
+        elif not self.is_rejected:
+            self.record_failure(f"{status or 'no final response'}")
 
 
 class CallBurst:
@@ -124,17 +119,13 @@ class _BurstCallAttempt(CallAttempt):
         super().__init__(phone_socket, counters, rng)
         self.burst = burst
 
+    async def connect(self) -> int:
+        status = await super().connect()
+        self.burst.count_final_response()
+        return status
+
     async def sleep_for_call_duration(self) -> None:
-        self.burst.count_final_response()
         await self.burst.all_responded_event.wait()
-
-    def send_ack_for_failure(self, final_response: ReceivedSipMessage) -> None:
-        super().send_ack_for_failure(final_response)
-        self.burst.count_final_response()
-
-    def record_failure(self, description: str) -> None:
-        super().record_failure(description)
-        self.burst.all_responded_event.set()
 
 
 async def _keep_dialling(

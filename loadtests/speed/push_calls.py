@@ -26,10 +26,10 @@ from aiohttp import web
 from loadtests.machine import processes
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, wait_for
-from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
+from loadtests.phones.agents import Callee, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.load_generator import compile_load_generator, run_load_generator
 from loadtests.phones.tcp_tls_phones import TcpTlsPhone
-from loadtests.phones.wire import HasLocalAddress, SharedPhoneSocket, UacTransaction, build_register_for_transport
+from loadtests.phones.wire import SharedPhoneSocket, build_register_for_transport
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from workers.system.descriptors import raise_open_file_limit
 
@@ -49,13 +49,7 @@ _SOCKETS_EACH_FOR_CALLERS_AND_CALLEES: Final = 8
 REGISTERS_IN_FLIGHT: Final = 100
 _PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
 _PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
-
-
-def _build_push_register(local_address: HasLocalAddress, user: str, transport: str) -> str:
-    """Build a mobile app's REGISTER, with push notification parameters (RFC 8599) in its Contact."""
-    return build_register_for_transport(
-        local_address, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
-    )
+_PUSH_PARAMETERS: Final = ";pn-provider=fcm;pn-param=example;pn-prid="  # RFC 8599; the user follows
 
 
 def _register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
@@ -65,7 +59,8 @@ def _register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> No
     phone = TcpTlsPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
         batch = users[first : first + REGISTERS_IN_FLIGHT]
-        phone.sock.sendall("".join(_build_push_register(phone, user, "TCP") for user in batch).encode())
+        registers = (build_register_for_transport(phone, user, "TCP", 1, _PUSH_PARAMETERS + user) for user in batch)
+        phone.sock.sendall("".join(registers).encode())
         for _ in batch:
             phone.expect_message(b"SIP/2.0 200")
     phone.sock.close()
@@ -128,10 +123,9 @@ class _PushCallRun:
 
     async def _reregister_app(self, user: str) -> None:
         """Send the REGISTER of the simulated mobile app `user` over UDP, and record any failure."""
-        phone_socket = self.rng.choice(self.lines)
-        response = await UacTransaction(
-            phone_socket, _build_push_register(phone_socket, user, "UDP")
-        ).send_and_await_final()
+        app = Registrant(user, self.rng.choice(self.lines), self.counters)
+        app.contact_parameters = f";transport=UDP{_PUSH_PARAMETERS}{user}"
+        response = await app.send_register(3600)
         if response is None or response.status != 200:
             self.counters.failures.append(f"REGISTER {user}: {response}")
 

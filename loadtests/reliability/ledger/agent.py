@@ -119,6 +119,7 @@ class UserAgent:
         self.requires_auth_for_calls = False
         self.is_offline = False
         self.transport = "udp"
+        self.timer_retransmissions = 0
         self.audio_streams: AudioStreams | None = None  # without it, calls have no RTP
         self.on_incoming_call: Callable[[Leg, ReceivedSipMessage], object] = lambda leg, _: self.send_final_response(
             leg, 404
@@ -175,12 +176,11 @@ class UserAgent:
         self.send_request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
 
-    def cancel(self, leg: Leg) -> None:
+    def cancel(self, leg: Leg, on_response: ResponseHandler = lambda *_: None) -> None:
         """Cancel a call that has had a provisional response."""
         assert leg.invite is not None
-        self._start_client_transaction(
-            Transaction(ReceivedSipMessage(_build_cancel_or_failure_ack("CANCEL", leg.invite.request)))
-        )
+        request = ReceivedSipMessage(_build_cancel_or_failure_ack("CANCEL", leg.invite.request))
+        self._start_client_transaction(Transaction(request, on_response=on_response))
 
     def hang_up(self, leg: Leg) -> None:
         """Send a BYE if the leg is up."""
@@ -292,6 +292,7 @@ class UserAgent:
                 on_timeout(*arguments)
                 return
             if interval_s == T1 or self.transport == "udp" or transaction.status == 200:
+                self.timer_retransmissions += interval_s > T1
                 self._transmit(data)
             next_at = min(self.scheduler.now + interval_s, deadline)
             self.scheduler.call_at(next_at, transmit, min(2 * interval_s, max_interval_s))

@@ -2,37 +2,43 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
-from loadtests.phones.agents import OutgoingCall, TrafficCounters
 from loadtests.phones.credentials import Credentials
+from loadtests.phones.simple_agent import SimpleAgent
 from loadtests.phones.wire import (
-    RINGING_TIMEOUT_S,
     TRANSACTION_TIMEOUT_S,
     Dialog,
     ReceivedSipMessage,
-    RetransmissionTimers,
-    SharedPhoneSocket,
     build_cancel_or_failure_ack,
     build_response,
 )
+from loadtests.reliability.ledger.agent import TIMEOUT_PSEUDO_STATUS
+from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.sip.message import parse
 
 
-def socket_at(address: str) -> SharedPhoneSocket:
-    """Return a `SharedPhoneSocket` with the given address and no open socket."""
-    line = SharedPhoneSocket(("192.0.2.9", 5060))
-    line.address = address
-    return line
+class Caller(SimpleAgent):
+    """An agent with one leg, which records when it sends each message and receives each status."""
 
+    def __init__(self, method: str = "INVITE") -> None:
+        self.sent, self.times, self.statuses = [], [], []
+        super().__init__("a", "192.0.2.1:5070", Scheduler(), self._record)
+        self.leg = self.new_leg("sip:b@example.com")
+        self.request(method)
 
-@pytest.fixture
-def call() -> OutgoingCall:
-    credentials = Credentials("a", "p")
-    line = socket_at("192.0.2.1:5070")
-    return OutgoingCall(line, "b", "answer", TrafficCounters(), random.Random(1), credentials, "example.com")
+    def request(self, method: str) -> None:
+        self.start_request(self.leg, method, lambda status, _: self.statuses.append((self.scheduler.now, status)))
+
+    def respond(self, status: str, address: str = "192.0.2.2:5080") -> None:
+        """Receive a response to the latest request, record-routed through two proxies."""
+        routes = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\nMax-Forwards"
+        request = ReceivedSipMessage(self.sent[-1].data.replace(b"Max-Forwards", routes))
+        self.receive(build_response(self, request, status, "totag", contact=f"<sip:b@{address}>").encode())
+
+    def _record(self, data: bytes) -> None:
+        self.sent.append(parsed(data.decode()))
+        self.times.append(self.scheduler.now)
 
 
 def parsed(text: str) -> ReceivedSipMessage:
@@ -41,49 +47,27 @@ def parsed(text: str) -> ReceivedSipMessage:
     return ReceivedSipMessage(text.encode())
 
 
-def target(packet: ReceivedSipMessage) -> str:
-    return packet.start_line.split(" ")[1]
+@pytest.mark.parametrize(
+    ("method", "times"),
+    [
+        ("INVITE", [0.5, 1.5, 3.5, 7.5, 15.5, 31.5]),
+        ("REGISTER", [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]),
+    ],
+)
+def test_request_is_retransmitted_by_timer_a_or_e_until_timer_b_or_f(method, times):
+    caller = Caller(method)
+    caller.scheduler.run_until(100)
+    assert (caller.times[1:], caller.timer_retransmissions) == (times, len(times))
+    assert caller.statuses == [(TRANSACTION_TIMEOUT_S, TIMEOUT_PSEUDO_STATUS)]
 
 
-def sent_at(timers: RetransmissionTimers) -> list[float]:
-    """Return the retransmission times of a request that gets no response."""
-    times = []
-    while not timers.has_timed_out(timers.next_event_time()):
-        times.append(timers.next_event_time())
-        assert timers.advance_if_retransmit_due(times[-1])
-    return times
-
-
-def test_invite_is_retransmitted_by_timer_a_until_timer_b():
-    assert sent_at(RetransmissionTimers(10.0, is_invite=True)) == [10.5, 11.5, 13.5, 17.5, 25.5, 41.5]
-    assert RetransmissionTimers(10.0, is_invite=True).deadline == 10.0 + TRANSACTION_TIMEOUT_S
-
-
-def test_non_invite_is_retransmitted_by_timer_e_until_timer_f():
-    assert sent_at(RetransmissionTimers(0.0)) == [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]
-
-
-def test_nothing_is_retransmitted_before_it_is_due():
-    timers = RetransmissionTimers(0.0)
-    assert not timers.advance_if_retransmit_due(0.49)
-    assert timers.advance_if_retransmit_due(0.5)
-    assert not timers.advance_if_retransmit_due(0.6)
-    assert timers.retransmission_count == 1
-
-
-def test_provisional_response_stops_invite_retransmissions():
-    timers = RetransmissionTimers(0.0, is_invite=True)
-    timers.on_provisional_response(1.0)
-    assert timers.next_event_time() == 1.0 + RINGING_TIMEOUT_S
-    assert not timers.advance_if_retransmit_due(40.0)
-    assert not timers.has_timed_out(40.0)
-
-
-def test_non_invite_is_retransmitted_every_t2_after_a_provisional():
-    timers = RetransmissionTimers(0.0)
-    timers.on_provisional_response(0.1)
-    assert sent_at(timers)[:3] == [0.5, 4.5, 8.5]
-    assert timers.deadline == TRANSACTION_TIMEOUT_S
+@pytest.mark.parametrize(("method", "is_retransmitted"), [("INVITE", False), ("REGISTER", True)])
+def test_provisional_response_stops_only_the_timers_of_an_invite(method, is_retransmitted):
+    caller = Caller(method)
+    caller.respond("100 Trying")
+    caller.scheduler.run_until(100)
+    assert (caller.timer_retransmissions > 0) == is_retransmitted
+    assert caller.statuses[1:] == [(TRANSACTION_TIMEOUT_S, TIMEOUT_PSEUDO_STATUS)] * is_retransmitted
 
 
 RESPONSES = {
@@ -117,55 +101,45 @@ def test_challenge_with_an_unknown_algorithm_is_not_accepted():
     assert not Credentials("a", "b").store_challenge(ReceivedSipMessage(challenge))
 
 
-def answered(text: str, address: str = "192.0.2.2:5080") -> ReceivedSipMessage:
-    """Return the callee's 200 OK, record-routed through two proxies."""
-    routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
-    invite = ReceivedSipMessage(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
-    challenge = build_response(socket_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>")
-    return ReceivedSipMessage(challenge.encode())
-
-
-def test_ack_and_bye_follow_the_route_set(call):
-    invite = call.transaction.request_text
-    assert target(parsed(invite)) == "sip:b@example.com"
-    assert parsed(invite).get("content-type") == "application/sdp"
-    call.acknowledge(answered(invite))
-    for text, cseq in (
-        (call.ack_text, "1 ACK"),
-        (call.dialog.build_in_dialog_request(call.phone_socket, "BYE", 2), "2 BYE"),
-    ):
-        packet = parsed(text)
-        assert target(packet) == "sip:b@192.0.2.2:5080"
+def test_ack_and_bye_follow_the_route_set():
+    caller = Caller()
+    caller.respond("200 OK")
+    caller.request("BYE")
+    invite, ack, bye = caller.sent
+    assert (invite.uri, invite.get("content-type")) == ("sip:b@example.com", "application/sdp")
+    for packet, cseq in ((ack, "1 ACK"), (bye, "2 BYE")):
+        assert packet.uri == "sip:b@192.0.2.2:5080"
         assert packet.header_values("route") == ["<sip:p1;lr>", "<sip:p2;lr>"]
         assert packet.get("to").endswith(";tag=totag")
         assert packet.get("cseq") == cseq
-        assert packet.branch != ReceivedSipMessage(invite.encode()).branch
+        assert packet.branch != invite.branch
 
 
-def test_a_re_invite_does_not_change_the_route(call):
-    call.acknowledge(answered(call.transaction.request_text))
-    routes = call.dialog.route_headers
-    call.acknowledge(answered(call.create_invite_transaction().request_text, "192.0.2.3:5090"))
-    assert call.dialog.route_headers == routes
-    assert call.dialog.target == "sip:b@192.0.2.3:5090"
+def test_a_re_invite_does_not_change_the_route():
+    caller = Caller()
+    caller.respond("200 OK")
+    caller.leg.route_set = ["<sip:p3;lr>"]
+    caller.request("INVITE")
+    caller.respond("200 OK", "192.0.2.3:5090")
+    assert (caller.leg.route_set, caller.leg.remote_target) == (["<sip:p3;lr>"], "sip:b@192.0.2.3:5090")
 
 
-def test_callee_builds_its_bye_from_the_invite(call):
-    routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
-    text = call.transaction.request_text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
-    invite = ReceivedSipMessage(text.encode())
-    bye = parsed(Dialog.for_callee(invite, "totag").build_in_dialog_request(call.phone_socket, "BYE"))
-    assert target(bye) == "sip:a@192.0.2.1:5070"
+def test_callee_builds_its_bye_from_the_invite():
+    caller, routes = Caller(), b"Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\nMax-Forwards"
+    invite = ReceivedSipMessage(caller.sent[0].data.replace(b"Max-Forwards", routes))
+    bye = parsed(Dialog.for_callee(invite, "totag").build_in_dialog_request(caller, "BYE", via=invite.get("via")))
+    assert bye.uri == "sip:a@192.0.2.1:5070"
     assert bye.header_values("route") == ["<sip:p2;lr>", "<sip:p1;lr>"]
     assert bye.get("from") == f"{invite.get('to')};tag=totag"
     assert bye.get("to") == invite.get("from")
 
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
-def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
-    invite = call.transaction.request_text
-    sent, packet = (parsed(invite), parsed(build_cancel_or_failure_ack(call.phone_socket, method, invite)))
+def test_hop_by_hop_ack_and_cancel_match_the_invite(method):
+    caller = Caller()
+    (sent,) = caller.sent
+    packet = parsed(build_cancel_or_failure_ack(caller, method, sent.data.decode()))
     for name in ("via", "from", "call-id", "to"):
         assert packet.get(name) == sent.get(name)
-    assert target(packet) == target(sent)
+    assert packet.uri == sent.uri
     assert packet.get("cseq") == f"1 {method}"
