@@ -96,7 +96,7 @@ class Deployment:
         self._start_phones()
 
     def desk_phone(self, user: str = EXTENSIONS[2]) -> DeskPhone:
-        """Return a new scripted phone behind the NAT."""
+        """Return a new desk phone behind the NAT."""
         transport = self.set_up.transport
         return DeskPhone(user, PASSWORD, _PRIVATE_IP, (VIRTUAL_IP, PORT_BY_TRANSPORT[transport]), transport)
 

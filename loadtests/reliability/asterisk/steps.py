@@ -35,7 +35,7 @@ def connect(caller: Baresip, callee: Baresip, number: str = "") -> None:
 
 
 def call_desk_phone(caller: Baresip, desk: DeskPhone) -> Leg:
-    """Register a scripted phone and call it; return its side of the call."""
+    """Register a desk phone and call it; return its side of the call."""
     desk.register()
     dial(caller, desk.user)
     dialog = desk.respond_to_call()
@@ -60,7 +60,7 @@ def check_audio(one: Baresip, other: Baresip) -> None:
 
 
 def check_echo(caller: Baresip, desk: DeskPhone) -> None:
-    """Check that the caller's tone comes back from a scripted phone from now on."""
+    """Check that the caller's tone comes back from a desk phone from now on."""
     since = _end_of_recording(caller)
 
     def hears_echo() -> bool:
