@@ -85,12 +85,12 @@ def main() -> int:
             for violation in violations:
                 print(f"{scenario}: {violation}", flush=True)
             if options.verbose and (excused or superseded):
-                print(f"{scenario}: {excused} calls excused, {superseded} CDRs superseded")
+                print(f"{scenario}: {len(excused)} calls excused, {superseded} CDRs superseded")
             totals.update(
                 seeds=1,
                 failed_seeds=int(bool(violations)),
                 calls=len(simulation.calls),
-                excused_calls=excused,
+                excused_calls=len(excused),
                 superseded_cdrs=superseded,
             )
     print(json.dumps(totals))
