@@ -43,6 +43,7 @@ _DEFAULT_FAULTS: Final = (
 )
 _FAULTS_THAT_REPLACE_PROCESSES: Final = ("kill", "workers", "restart", "reload", "drain")
 _FAULT_S: Final = 8.0
+_LONGEST_ROUND_S: Final = 60  # a fault with its moves, which a shorter interval does not cut short
 _MAX_GROWTH_MB: Final = 4
 _STATISTICS: Final = ("sipherd:restarts", "sipherd:reloads", "sipherd:stir_signed")
 # The saved exception ties the handler's frame, which lives as long as the call rings, into a cycle.
@@ -155,7 +156,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
     args.keepalived, args.first = True, None
     age = partial(_age, args=args, samples=samples)
-    report, has_passed = run_calls(args, directory, age, 60 * args.minutes, _ExtendedPair)
+    longest_s = 60 * args.minutes * max(1, _LONGEST_ROUND_S / args.interval)
+    report, has_passed = run_calls(args, directory, age, longest_s, _ExtendedPair)
     old, young = map(_summarize, samples)
     return {**report, "node 1": old, "node 2": young}, has_passed and not old["grown"] and not old["restarts"]
 
