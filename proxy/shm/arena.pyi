@@ -129,3 +129,6 @@ class Arena:
 
     def close(self) -> None:
         """Unmap the memory; any later access raises ShmError."""
+
+    def close_file(self) -> None:
+        """Close the descriptor, and keep the memory mapped. No other program can then inherit the file."""

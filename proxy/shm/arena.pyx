@@ -351,6 +351,9 @@ cdef class Arena:
             munmap(self.base, self.size)
             self.base = NULL
             self.size = 0
+        self.close_file()
+
+    def close_file(self):
         if self.descriptor >= 0:
             close_descriptor(self.descriptor)
             self.descriptor = -1

@@ -37,6 +37,7 @@ from workers.settings.sections import Config
 from workers.tables.limits import build_rate_limit_intervals
 from workers.testing.fake_certificates import fake_certificate_download
 from workers.testing.fake_worker import SIGNING_SECRET, FakeWorker
+from workers.testing.tables import without_descriptor
 
 _MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
 _RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
@@ -74,10 +75,14 @@ def apply_config(
             a 200 response for push notifications is added.
     """
     worker = fake_worker.worker
-    pipes = RateLimitTable.create(None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit))
+    pipes = without_descriptor(
+        RateLimitTable.create(None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit))
+    )
     files = {
-        name: SharedKeyValueStore.create(
-            str(directory / f"table-{name}.table"), min(table_settings.capacity, _MAX_TABLE_ENTRIES)
+        name: without_descriptor(
+            SharedKeyValueStore.create(
+                str(directory / f"table-{name}.table"), min(table_settings.capacity, _MAX_TABLE_ENTRIES)
+            )
         )
         for name, table_settings in config.tables.items()
     }
@@ -87,7 +92,9 @@ def apply_config(
         fake_http_responses[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
         _FakeMediaRelays(fake_worker, config.media)
-    stored_requests = LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
+    stored_requests = without_descriptor(
+        LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
+    )
     install_fixed_features(worker, config, stored_requests, os.getpid())
     resources = FeatureResources(SIGNING_SECRET, pipes, files, fake_certificate_download(config.stir, worker))
     install_reloadable_features(worker, config, resources)
@@ -95,7 +102,9 @@ def apply_config(
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
-    coordinator = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0)
+    coordinator = PeriodicTaskCoordinator(
+        without_descriptor(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS)), 0
+    )
     jobs = PeriodicJobs(fake_worker.worker, coordinator, lambda row: True, lambda tag: True)
     jobs.set_jobs(fake_worker.script.periodic_tasks)
     if fake_worker.script.periodic_tasks:
@@ -131,7 +140,7 @@ class LazyKeyValueTables(dict[str, ScriptTable]):
     def __missing__(self, name: str) -> ScriptTable:
         """Create the script table `name` on first access."""
         file = self._directory / f"table-{name}.table"
-        records = SharedKeyValueStore.create(str(file), _MAX_TABLE_ENTRIES)
+        records = without_descriptor(SharedKeyValueStore.create(str(file), _MAX_TABLE_ENTRIES))
         config = Config(tables={name: TableSettings()})
         self.update(build_script_tables(config, {name: records}, self._worker))
         return self[name]
@@ -172,7 +181,7 @@ class _FakeMediaRelays:
     def __init__(self, fake_worker: FakeWorker, settings: MediaSettings) -> None:
         worker = fake_worker.worker
         sets = build_media_relay_sets(settings, {}) or build_media_relay_sets(_DEFAULT_MEDIA_SETTINGS, {})
-        table = GatewayTable.create(None, sum(map(len, sets.values())))
+        table = without_descriptor(GatewayTable.create(None, sum(map(len, sets.values()))))
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
         self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, table))
         install_media_anchoring(worker, MediaAnchor(worker, self._relay_client))

@@ -25,6 +25,7 @@ from workers.runtime.gateways import (
     treat_advertised_hosts_as_local,
 )
 from workers.settings.gateways import GatewaySetSettings
+from workers.testing.tables import without_descriptor
 
 if TYPE_CHECKING:
     from workers.testing.fake_worker import FakeWorker
@@ -40,7 +41,7 @@ class FakeGateways:
         self, fake_worker: FakeWorker, sets: Mapping[str, Mapping[str, Any]], routes: Mapping[str, Sequence[str]]
     ) -> None:
         self._fake_worker = fake_worker
-        self._gateway_state_table = GatewayTable.create(None, MAX_GATEWAYS)
+        self._gateway_state_table = without_descriptor(GatewayTable.create(None, MAX_GATEWAYS))
         validated = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
         source = GatewayDefinitionSource(Path(), self._gateway_state_table)
         source.reload_if_changed(validated)
@@ -90,5 +91,9 @@ def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) 
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
     gateway_by_name = {member.name: member for group in gateways.sets.values() for member in group.members}
     return DynamicRouter(
-        RouteTable.create_table_file(None, rules, 0, b""), gateway_by_name, {}, {}, decode_routing_rules
+        without_descriptor(RouteTable.create_table_file(None, rules, 0, b"")),
+        gateway_by_name,
+        {},
+        {},
+        decode_routing_rules,
     )

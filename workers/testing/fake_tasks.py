@@ -17,6 +17,7 @@ from proxy.features.tasks.task import TaskError, bind_task, is_async_function
 from proxy.shm.task_statistics import TaskStatistics
 from workers.runtime.task_calls import OutcomeEncoder, close_resources, start_nested_call
 from workers.settings.policy_script import RoutingScript
+from workers.testing.tables import without_descriptor
 
 _BLOCKED_AFTER_S = 1.0
 _CLOSE_TIMEOUT_S = 3.0
@@ -34,7 +35,7 @@ class FakeTasks:
         self._script, self._log = script, worker.log
         self._test_thread = threading.current_thread()
         for name, task in script.tasks.items():
-            statistics = TaskStatistics.create(None, 1).claim_row(name)
+            statistics = without_descriptor(TaskStatistics.create(None, 1)).claim_row(name)
             client = TaskClient(worker, name, task.timeout, script.create_task_codec(), statistics, self._run)
             bind_task(task, partial(self._start, client))
 

@@ -48,6 +48,7 @@ from workers.runtime.dialogs import build_dialog_tracking_settings
 from workers.runtime.features import install_policy
 from workers.settings.policy_script import RoutingScript
 from workers.settings.storage import DialogSettings
+from workers.testing.tables import without_descriptor
 
 SIGNING_SECRET: Final = b"sixteen bytes or more"
 TRANSPORT_ERROR_STIMULUS: Final = int(TransactionEvent.TRANSPORT_ERROR)
@@ -123,18 +124,22 @@ class FakeWorker:
         cluster: SharedClusterState | None = None,
         **rules: Any,
     ) -> None:
-        self.location = LocationTable.create(str(directory / "location.table"), 1000)
-        self.process_table = ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS)
+        self.location = without_descriptor(LocationTable.create(str(directory / "location.table"), 1000))
+        self.process_table = without_descriptor(ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS))
         self.counters = self.process_table.counters(3)
-        self.rate_limit_table = RateLimitTable.create(None, 64, RateLimitIntervals())
+        self.rate_limit_table = without_descriptor(RateLimitTable.create(None, 64, RateLimitIntervals()))
         self.dialogs = dialogs
         self.node_id = 1
         self.cluster = cluster
         if dialogs is not None:
-            self.dialog_table = DialogTable.create(str(directory / "dialogs.table"), dialogs.capacity)
+            self.dialog_table = without_descriptor(
+                DialogTable.create(str(directory / "dialogs.table"), dialogs.capacity)
+            )
             self.dialog_table.reseed_dialog_id_generator(1)
-            self.profile_table = DialogProfileTable.create(None, 1_000, 1_000)
-            self.subscription_table = LocationTable.create(str(directory / "subscriptions.table"), 2_000)
+            self.profile_table = without_descriptor(DialogProfileTable.create(None, 1_000, 1_000))
+            self.subscription_table = without_descriptor(
+                LocationTable.create(str(directory / "subscriptions.table"), 2_000)
+            )
         self.declared_rate_limits: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised_addresses = [address(text.rpartition("=")[2]) for text in listeners]

@@ -82,6 +82,7 @@ from workers.testing.configured import (
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_tasks import FakeTasks
 from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
+from workers.testing.tables import without_descriptor
 
 CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]
@@ -197,7 +198,7 @@ def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Con
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
     worker = fake_worker.worker
-    table = QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY)
+    table = without_descriptor(QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY))
     user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
     send_query = PolicyPasswordSource(worker, users.ask).send_subscriber_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
@@ -205,7 +206,9 @@ def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Con
     worker.features[Authentication] = Authentication(
         build_auth_rules(config, worker.server_identity.default_host),
         DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source),
-        NonceTable.create(None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms),
+        without_descriptor(
+            NonceTable.create(None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms)
+        ),
         worker.features[UserLookup],
     )
 

@@ -15,6 +15,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.features.gateway_calls import TRUNK, requests
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
+from workers.testing.tables import without_descriptor
 
 POLICY = """
 import sipherd
@@ -55,7 +56,7 @@ class Node(PolicyKit):
             gateways={**TRUNK, "voicemail": voicemail},
         )
         self.register("sip:bob@example.com", f"sip:bob@{BOB}")
-        self.cluster = SharedClusterState.create(None, 1, ["vip"])
+        self.cluster = without_descriptor(SharedClusterState.create(None, 1, ["vip"]))
         self.cluster.set_sharing_tag_state(b"vip", 1, True)
         self.world.cluster = self.cluster
         self._replace_worker(pid=100)
