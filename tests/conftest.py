@@ -6,15 +6,17 @@ import gc
 import math
 import os
 import signal
+import sqlite3
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import chdir
+from contextlib import chdir, suppress
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from loadtests.machine.processes import count_open_fds
 from setup_support.build_record import changed_inputs
 from tests.outcome_log import OutcomeLog
 from workers.system.descriptors import raise_open_file_limit
@@ -23,6 +25,8 @@ from workers.system.pure_python import PurePythonImportFinder, is_compiled
 pytest.register_assert_rewrite("tests.support")  # detailed assertion messages there too
 
 from tests.support.sizes import sized  # noqa: E402 - after the registration
+
+MAX_LEAKED_DESCRIPTORS = 200  # per module; select() fails above 1,023 in all
 
 # No deadlines, so that tests do not fail on a loaded machine.
 settings.register_profile(
@@ -72,11 +76,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect_garbage_per_module() -> Iterator[None]:
-    """Collect cyclic garbage, especially descriptors, per module, and freeze what survives."""
+    """Collect cyclic garbage per module, freeze what survives, and reject a module that leaks many descriptors."""
     gc.collect()
     gc.freeze()
+    before = count_open_fds(os.getpid())
     yield
     gc.collect()
+    for survivor in gc.get_objects():  # statement caches keep the databases of simulated storage processes alive
+        if type(survivor) is sqlite3.Connection:
+            with suppress(sqlite3.ProgrammingError):  # it belongs to another thread
+                survivor.close()
+    assert count_open_fds(os.getpid()) - before <= MAX_LEAKED_DESCRIPTORS
 
 
 def sample_cases(items: list[pytest.Item], limit: int) -> list[pytest.Item]:

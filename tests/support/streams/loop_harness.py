@@ -184,6 +184,9 @@ class Harness:
             listener.sock.close()
         self.loop.poller.close()
         os.close(self.workers.eventfd)
+        os.close(self.mailbox.eventfd)
+        for table in (self.flows, self.mailbox.inbox, *self.workers.inboxes):
+            table.arena.close_file()
 
 
 @contextlib.contextmanager

@@ -17,7 +17,8 @@ from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.policy_code import PolicyCode
 from workers.settings.sections import Config
-from workers.tables.shared_files import open_shared_tables
+from workers.tables.inherited import mapped_files
+from workers.tables.shared_files import SharedTables, open_shared_tables
 
 
 class Lines(list[str]):
@@ -43,6 +44,12 @@ def without_root_privileges() -> Iterator[None]:
         yield
     finally:
         os.seteuid(before)
+
+
+def close_table_files(tables: SharedTables) -> None:
+    """Close the descriptors of all tables, which a worker's reference cycles would keep open."""
+    for arena in mapped_files(tables).values():
+        arena.close_file()
 
 
 @pytest.fixture
@@ -90,6 +97,7 @@ def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         clusterer_mailbox=None,
     )
     tables.close(is_clean_shutdown=True)
+    close_table_files(tables)
     for fd in (log_levels.fd, reload_state.fd, wakeup_fd):
         os.close(fd)
 

@@ -117,6 +117,7 @@ class Network(BatchSocket):
     def replace_worker(self) -> None:
         worker = self.worker = UdpWorker(self.context)
         self.workers.append(worker)
+        worker.poller.close()  # the clock takes its place
         worker.loop.poller, worker.loop.sockets[:] = self.clock, [self]
         worker.stored_requests.worker_pid = next(self.serials)
         self.recovery = RequestRecoveryAfterCrash(self.context, worker.loop.proxy_core, worker.stored_requests)
