@@ -29,6 +29,7 @@ from workers.testing.configured import fake_worker_options
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.testing.policy_kit import FakeUsers, enable_authentication
+from workers.testing.tables import without_descriptor
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
 ALICE, BOB, EVE = (f"{SUBSCRIBER_PREFIX}0{number}" for number in (1, 2, 3))
@@ -92,7 +93,7 @@ class Node(FakeWorker):
         }
         config = _load_config()
         super().__init__(directory, _load_policy(directory, hiding), dialogs=dialogs, **fake_worker_options(config))
-        self.flows = FlowTable.create(0, 0)
+        self.flows = without_descriptor(FlowTable.create(0, 0))
         self.flows.reset()
         self.cdrs: list[dict[str, Any]] = []
         self._directory, self._sites = directory, sites

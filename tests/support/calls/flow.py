@@ -86,6 +86,7 @@ from tests.support.calls.world import Sent, World, address
 from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.settings import storage as settings
 from workers.testing.fake_worker import START_UNIX_TIME_MS
+from workers.testing.tables import without_descriptor
 
 COOKIE = re.compile(rb";k=([0-9a-f]+)")
 DID = re.compile(rb";did=([0-9a-f.]+)")
@@ -277,7 +278,7 @@ class Flow:
         capacity = int(options.pop("capacity", "1000"))
         dialogs = dialog_settings(options)
         if dialogs is not None and dialogs.sharing_tag:
-            self.cluster_state = SharedClusterState.create(None, 1, (dialogs.sharing_tag,))
+            self.cluster_state = without_descriptor(SharedClusterState.create(None, 1, (dialogs.sharing_tag,)))
         delays_dns = options.pop("dns", "") == "waits"
         rules = {name: int(value) for name, value in options.items()}
         self._world = World(
@@ -315,7 +316,7 @@ class Flow:
     def connect(self, name: str) -> list[str]:
         phone, slot = self.phones[name], [*self.phones].index(name) + 1
         if self.connections is None:
-            self.connections = FlowTable.create(0, 7)
+            self.connections = without_descriptor(FlowTable.create(0, 7))
             self.connections.reset()
         if phone.at.flow:
             self.connections.mark_connection_closed(slot)

@@ -22,6 +22,7 @@ from proxy.subscriptions.user_calls import UserCallIndex
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
+from workers.testing.tables import without_descriptor
 
 STATE = re.compile(rb"<state>(\w+)</state>")
 PRESENCE = re.compile(r"<basic>(\w+)</basic>|<note>([^<]+)</note>")
@@ -83,7 +84,7 @@ class Harness:
         self.phones = {name: DeskPhone(name, f"192.0.2.{n}:5060") for n, name in enumerate(names, 1)}
         for phone in self.phones.values():
             self.send(phone, phone.register())
-        ring = ChangeLogRingBuffer.create(None, 4_096)
+        ring = without_descriptor(ChangeLogRingBuffer.create(None, 4_096))
         self.world.dialog_table.enable_change_log(ring, DIALOGS_TABLE_ID)
         self.world.subscription_table.enable_change_log(ring, SUBSCRIPTIONS_TABLE_ID)
         self.world.location.enable_change_log(ring, LOCATION_TABLE_ID)

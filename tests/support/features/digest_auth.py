@@ -19,6 +19,7 @@ from proxy.sip.digest_algorithms import MD5, SHA_256
 from proxy.sip.message import Message
 from tests.support.calls.world import World, address
 from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS
+from workers.testing.tables import without_descriptor
 
 PHONE = address("203.0.113.7:5060")
 ATTACKER = address("198.51.100.66:5060")
@@ -100,8 +101,10 @@ class AuthWorld(World):
             if name in options
         }
         self.nonces = DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS)
-        self.nonce_table = NonceTable.create(None, 1000, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000)
-        self.table = QueryCacheTable.create(str(directory / "answers.table"), 1000)
+        self.nonce_table = without_descriptor(
+            NonceTable.create(None, 1000, LIFETIME_MS, START_UNIX_TIME_MS - 1_000_000)
+        )
+        self.table = without_descriptor(QueryCacheTable.create(str(directory / "answers.table"), 1000))
         self.database = Database()
         self.notifications: list[bytes] = []
         super().__init__(directory, **options)

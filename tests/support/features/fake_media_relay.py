@@ -18,6 +18,7 @@ from proxy.sip.sdp import extract_sdp
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
+from workers.testing.tables import without_descriptor
 
 PORT = re.compile(rb"m=(?:audio|image) (\d+)")
 INACTIVE = b"a=inactive"
@@ -101,7 +102,7 @@ class FakeRelaySet:
 
     def __init__(self, world: World, number: int = 1, music: str = "") -> None:
         self.world, self.music = world, music
-        self.table = GatewayTable.create(None, 16)
+        self.table = without_descriptor(GatewayTable.create(None, 16))
         self.relays = [FakeRelay(f"192.0.2.{200 + n}:2223", world) for n in range(number)]
         self.start_worker()
 

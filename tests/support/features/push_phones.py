@@ -18,6 +18,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.address import Address, address_with_transport
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
+from workers.testing.tables import without_descriptor
 
 POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
 TOKEN = ";pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid=00fc13ad"
@@ -29,8 +30,8 @@ class Phones:
     def __init__(self, directory: Path, rows: int = 100, policy: Path = POLICY) -> None:
         self.kit = PolicyKit(policy)
         self.kit.web.answers[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
-        self.table = LocationTable.create(str(directory / "waking.table"), rows)
-        self.flows = FlowTable.create(0, 7)
+        self.table = without_descriptor(LocationTable.create(str(directory / "waking.table"), rows))
+        self.flows = without_descriptor(FlowTable.create(0, 7))
         self.flows.reset()
         self.slot = 0
         self.mobile_address: Address | None = None

@@ -24,6 +24,7 @@ from tests.support.media.endpoint import Endpoint, Session
 from tests.support.media.offer_answer import streams_of
 from workers.settings.media import MediaSettings
 from workers.settings.storage import DialogSettings
+from workers.testing.tables import without_descriptor
 
 _serial = count()
 RELAY_NAMES = ("first", "second", "third")
@@ -88,7 +89,7 @@ class Office:
         self._connect_relay()
 
     def _connect_relay(self) -> None:
-        worker, table = self.world.worker, GatewayTable.create(None, 16)
+        worker, table = self.world.worker, without_descriptor(GatewayTable.create(None, 16))
         self._client = MediaRelayClient(worker, table, lambda *sent: self._to_relay.append(sent), f"o{next(_serial)}")
         relays = [Gateway(GatewayEntry(name, ""), table.find_or_allocate_row(name.encode(), 1)) for name in RELAY_NAMES]
         self._client.set_relays({0: relays})
