@@ -97,7 +97,7 @@ def run_calls(
     longest_s: float,
     pair_class: type[ActiveStandbyPair] = ActiveStandbyPair,
 ) -> tuple[LoadTestJsonReport, bool]:
-    """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether all is well."""
+    """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether it passed."""
     with (
         NamespaceNetwork() as network,
         closing(pair_class(network, directory, args.keepalived, args.relays)) as pair,
