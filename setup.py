@@ -9,8 +9,8 @@ adjacent and call each other directly (setup_support/static_binding.py). That sa
 misses. The extension module that Python imports is a stub that calls the library.
 
 Measured on the benchmark's `provider-carrier` call, on a busy machine and to within about 4 points:
-without the linker script it costs 7 % more CPU time at full load and 6 % more at 500 CPS; without
-the C rewriting in its hottest modules, 3 % and 6 % more.
+without the linker script it costs 7 % more CPU time at full load and 6 % more at 500 CPS.
+docs/performance.md has the gain of the C rewriting.
 """
 
 import fcntl
