@@ -120,6 +120,7 @@ def _age(pair: ActiveStandbyPair, args: argparse.Namespace, samples: list[list[R
         for node, series in zip(pair.nodes, samples, strict=True):
             series.append(take_sample(node, time.monotonic() - started_at, _STATISTICS))
             print(node.node_number, series[-1], file=sys.stderr, flush=True)
+        assert samples[0][-1].metrics["sipherd:reloads"] == 1, pair.nodes[0].log
 
 
 def _list_by_role(values: list[dict[str, int]]) -> dict[str, list[int]]:
