@@ -22,8 +22,7 @@ def describe_with_cause(violation: Violation, faults: FaultLog) -> str:
     if violation.call is None:
         return str(violation)
     call = violation.call
-    legs = [*call.callees, *filter(None, [call.caller])]
-    ended_at = max((max(leg.ended_at, leg.bye_completed_at) for leg in legs), default=call.began_at)
+    ended_at = max((max(leg.ended_at, leg.bye_completed_at) for leg in call.legs), default=call.began_at)
     names = [_find_fault_at(call.began_at, faults), *(name for at, name in faults if call.began_at < at <= ended_at)]
     return f"{violation} (during: {', '.join(names)})"
 

@@ -84,6 +84,11 @@ class Call:
     problems: list[str] = field(default_factory=list)
 
     @property
+    def legs(self) -> list[Leg]:
+        """The callees' legs, and the caller's if there is one."""
+        return [*self.callees, *filter(None, [self.caller])]
+
+    @property
     def answered_legs(self) -> list[Leg]:
         """The callees' legs that sent a 2xx."""
         return [leg for leg in self.callees if leg.invite_final_status == 200]
@@ -91,10 +96,9 @@ class Call:
     @property
     def has_ended(self) -> bool:
         """True once all legs of the call have ended and no BYE is still awaiting its response."""
-        legs = [*self.callees, *filter(None, [self.caller])]
         has_started = self.caller is not None or self.call_before_transfer is not None or bool(self.problems)
         return has_started and all(
-            leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE") for leg in legs
+            leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE") for leg in self.legs
         )
 
 
