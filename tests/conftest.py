@@ -82,7 +82,7 @@ def _collect_garbage_per_module() -> Iterator[None]:
     before = count_open_fds(os.getpid())
     yield
     gc.collect()
-    for survivor in gc.get_objects():  # statement caches keep the databases of simulated storage processes alive
+    for survivor in gc.get_objects():  # simulated storage processes leave their connections open
         if type(survivor) is sqlite3.Connection:
             with suppress(sqlite3.ProgrammingError):  # it belongs to another thread
                 survivor.close()
