@@ -126,9 +126,11 @@ class CdrFile:
 
     def _add_to_duplicate_filter(self, lines: list[bytes]) -> None:
         recent, order = self._recent_cdr_fingerprints, self._cdr_fingerprints_oldest_first
-        new_fingerprints = [_cdr_fingerprint(line) for line in lines]
-        recent.update(new_fingerprints)
-        order.extend(new_fingerprints)
+        for line in lines:
+            fingerprint = _cdr_fingerprint(line)
+            if fingerprint not in recent:  # after a write error, the last lines are read again
+                recent.add(fingerprint)
+                order.append(fingerprint)
         for _ in range(len(order) - MAX_CDRS_IN_DUPLICATE_FILTER):
             recent.discard(order.popleft())
 

@@ -9,6 +9,7 @@ import socket
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import orjson
 import pytest
@@ -358,6 +359,15 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
     assert file.append([detail(2)])
     assert read_last_cdr_dialog_ids(file.path) == ["1.1.1", "1.1.2"]
     assert file.write_error == ""
+
+
+def test_failed_writes_do_not_displace_remembered_dialog_ids(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fdatasync", Mock(side_effect=[None, *[OSError("disk error")] * 3]))
+    file, written = CdrFile(tmp_path / "cdr.jsonl"), [detail(n) for n in range(cdr_file.MAX_CDRS_IN_DUPLICATE_FILTER)]
+    assert file.append(written)
+    for _ in range(3):  # each attempt reopens the file and reads its last lines again
+        assert not file.append([detail(len(written))])
+    assert all(map(file.has_recent_cdr, written))
 
 
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
