@@ -60,7 +60,7 @@ def test_checks_may_run_separately_and_each_runs_once(checkout):
         ".ci/chroot",
         "1 ./test",
         ".ci/dependencies python3.11 lowest",
-        ".ci/dependencies python3.14 highest",
+        ".ci/dependencies python3.15 highest",
         "./test --debug",
     ]
 

@@ -12,6 +12,7 @@ import pytest
 
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
+from tests.process import cluster_harness
 from tests.process.cluster_harness import Pair, clusterer, has_binding, peer_of, start_both
 from tests.support.servers.process_harness import SOURCES, Server, wait_for
 from workers.control.client import send_command
@@ -118,7 +119,10 @@ def test_user_deleted_by_sql_is_rejected_after_auth_drop(pair, shared_url, argum
     assert_alice_is_gone(one, other)
 
 
-def test_unreachable_node_gets_the_removal_when_it_returns(pair, shared_url):
+def test_unreachable_node_gets_the_removal_when_it_returns(pair, shared_url, monkeypatch):
+    # On a busy machine, the supervisor would replace the frozen clusterer before the command ends.
+    settings = cluster_harness.SETTINGS.replace("hang_seconds = 10", "hang_seconds = 120")
+    monkeypatch.setattr(cluster_harness, "SETTINGS", settings)
     one, other = start_cluster(pair, [shared_url] * 2)
     frozen = clusterer(other)
     os.kill(frozen, signal.SIGSTOP)

@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import sys
+import traceback
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
@@ -109,6 +110,7 @@ def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
     system = RealSystemCalls(poller)
     tasks = TaskManagerLauncher(resources, system, poller)
     tasks.watch_requests()
+    _load_traceback_modules()
     gc.freeze()  # exclude existing objects from GC, so children keep sharing their pages
     gc.enable()
     priority.raise_priority()
@@ -116,6 +118,11 @@ def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
     status = supervisor.run()
     tasks.wait_for_exit(supervisor.lifecycle_state.stage_deadline or 0.0)
     return status
+
+
+def _load_traceback_modules() -> None:
+    """Import what Python needs to format an exception. A process without a free descriptor could not import it."""
+    traceback.format_exception(OSError())
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: UpgradeState) -> int:

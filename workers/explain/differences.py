@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import groupby
-from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
 from proxy.sip.message import Message
@@ -116,7 +115,7 @@ class CallGroups:
         if key in group.prefixes or len(group.prefixes) < _MAX_PREFIXES_PER_GROUP:
             calls, prefix = group.prefixes.get(key, (0, number))
             if prefix != number:
-                prefix = commonprefix([prefix, number]) + "…"  # noqa: RUF071 - these are not paths
+                prefix = _common_prefix(prefix, number) + "…"
             group.prefixes[key] = calls + 1, prefix
 
     def report(self) -> list[dict[str, Any]]:
@@ -130,3 +129,7 @@ class CallGroups:
             }
             for text, group in sorted(self._groups.items(), key=lambda item: -item[1].calls)
         ]
+
+
+def _common_prefix(first: str, second: str) -> str:
+    return next(first[:length] for length in range(len(first), -1, -1) if second.startswith(first[:length]))

@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -173,7 +174,8 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
     importer.activate()
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
-    namespace.update(initial_globals or {}, __file__=str(path))
+    spec = ModuleSpec(module.__name__, SourceFileLoader(module.__name__, str(path)))  # tracebacks ask for its loader
+    namespace.update(initial_globals or {}, __file__=str(path), __spec__=spec)
     sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
         exec(policy.script, namespace)

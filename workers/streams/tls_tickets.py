@@ -17,7 +17,7 @@ from typing import Final
 _SSL_CTRL_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
 # Python versions whose SSLContext is known to start with its SSL_CTX (PySSLContext in
 # Modules/_ssl.c).
-_PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
+_PYTHON_VERSIONS_WITH_SSL_CTX_ACCESS: Final = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 
 
 def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:

@@ -60,7 +60,7 @@ def test_cycles_are_collected_without_a_full_collection(handler, is_suspended):
     if is_suspended and heap_slices.__file__.endswith(".py"):
         pytest.skip("needs the compiled modules")
     if is_suspended and sys.version_info >= (3, 14):
-        pytest.skip("Python 3.14 has no slices")
+        pytest.skip("Python 3.14 and later have no slices")
 
     def serve():
         # Each tick is due for one slice.
