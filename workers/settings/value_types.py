@@ -6,6 +6,7 @@ import ipaddress
 import os
 import re
 import socket
+import stat
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -186,8 +187,10 @@ def require_readable_file(value: Path) -> Path:
 def validate_directory_path(value: Path) -> Path:
     """Return the path if it is a directory or does not exist yet, else raise ValueError."""
     try:
-        if value.exists() and not value.is_dir():
+        if not stat.S_ISDIR(value.stat().st_mode):  # since Python 3.14, `exists` hides every error
             raise ValueError("is not a directory")
+    except (FileNotFoundError, NotADirectoryError):
+        pass
     except OSError as error:
         raise ValueError(f"cannot be read: {error.strerror}") from None
     return value
