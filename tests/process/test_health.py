@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
@@ -15,21 +12,10 @@ from loadtests.machine.ports import find_free_port
 from proxy.errors import ExitStatus
 from tests.process.cluster_harness import start_both
 from tests.support.servers.health import wait_for_health
-from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, frozen, wait_for
 from workers.control import health
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.health import HealthStatus, check_health
-
-
-@contextmanager
-def frozen(*pids: int) -> Iterator[None]:
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
 
 
 def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):

@@ -14,7 +14,7 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from tests.process import cluster_harness
 from tests.process.cluster_harness import Pair, clusterer, has_binding, peer_of, start_both
-from tests.support.servers.process_harness import SOURCES, Server, wait_for
+from tests.support.servers.process_harness import SOURCES, Server, frozen, wait_for
 from workers.control.client import send_command
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user, list_subscribers, remove_user
@@ -120,16 +120,14 @@ def test_user_deleted_by_sql_is_rejected_after_auth_drop(pair, shared_url, argum
 
 
 def test_unreachable_node_gets_the_removal_when_it_returns(pair, shared_url, monkeypatch):
-    # On a busy machine, the supervisor would replace the frozen clusterer before the command ends.
+    # On a busy machine, the supervisor would replace the frozen processes before the command ends.
     settings = cluster_harness.SETTINGS.replace("hang_seconds = 10", "hang_seconds = 120")
     monkeypatch.setattr(cluster_harness, "SETTINGS", settings)
     one, other = start_cluster(pair, [shared_url] * 2)
-    frozen = clusterer(other)
-    os.kill(frozen, signal.SIGSTOP)
-    try:
-        wait_for(lambda: peer_of(one)["link_state"] != "Up")
-        run_db_command(one, "remove-user")
-        assert is_cached(other)
-    finally:
-        os.kill(frozen, signal.SIGCONT)
+    with frozen(other.children()["storage"]):  # a standby's storage process also notices the missing row
+        with frozen(clusterer(other)):
+            wait_for(lambda: peer_of(one)["link_state"] != "Up")
+            run_db_command(one, "remove-user")
+            assert is_cached(other)
+        wait_for(lambda: not is_cached(other))
     assert_alice_is_gone(one, other)

@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 
 import dns.flags
 import dns.message
@@ -14,7 +13,7 @@ import dns.rrset
 import pytest
 
 from tests.process.sip_phone import options
-from tests.support.servers.process_harness import SETTINGS, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, Server, frozen, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -93,16 +92,6 @@ def peers() -> Iterator[Peers]:
         sock.close()
 
 
-@contextmanager
-def frozen(server: Server, name: str) -> Iterator[None]:
-    pid = server.children()[name]
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
-
-
 def kill_workers(server: Server) -> None:
     """Kill all workers and wait for their replacements."""
     before = server.workers()
@@ -142,7 +131,7 @@ def test_invite_awaiting_http_survives_worker_crash(server, peers, caller):
 
 
 def test_invite_awaiting_sql_survives_worker_crash(server, caller):
-    with frozen(server, "storage"):
+    with frozen(server.children()["storage"]):
         caller("database")
         kill_workers(server)
         caller("database")

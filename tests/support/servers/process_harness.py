@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -83,6 +85,18 @@ class Server(PreloadedServer):
 
 
 ServerFactory = Callable[..., Server]
+
+
+@contextmanager
+def frozen(*pids: int) -> Iterator[None]:
+    """Stop these processes for the duration of the block."""
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 def ask_pid(client: socket.socket, command: bytes = b"pid") -> int:
