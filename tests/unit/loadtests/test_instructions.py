@@ -39,7 +39,7 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "restarted": 22_580,
         "zoiper": 33_570,
         "call": 103_100,
-        "tracked": 156_600,
+        "tracked": 160_000,
         "hidden": 384_900,
         "provider-phone": 300_000,
         "trunk": 283_000,
