@@ -74,6 +74,7 @@ class MoveRun:
         self._offers: list[MoveOffer] = []  # those accepted in this attempt
         self._split_since_ms = 0  # since when only one party has been on the new session; 0 if that is over
         self._has_returned_early = False  # the first party is back on the old session while the second is slow
+        self._glare_party: Party | None = None  # as it was when it responded 491 to an offer that restores audio
 
     def _reload(self) -> bool:
         """Read the calls again. Finish and return False if they have ended, or another process has changed the move."""
@@ -271,7 +272,7 @@ class MoveRun:
     def _start_attempt(self) -> None:
         """Re-INVITE first the party that is most likely to fail, or whose answer changes most."""
         conversation, self._offers = self.conversation, []
-        self._split_since_ms, self._has_returned_early = 0, False
+        self._split_since_ms, self._has_returned_early, self._glare_party = 0, False, None
         self._has_turn, self._busy_until_ms = False, 0
         self._reconnect_at_ms = self._worker.wall_ms + _RECONNECT_INTERVAL_MS
         for call in conversation.calls:
@@ -446,6 +447,8 @@ class MoveRun:
         if not is_temporary:
             delay_ms = _retry_delay_ms(move.failures)
             self._report_failure(party, STATUS_TIMEOUT if result.outcome is Outcome.TIMED_OUT else result.status)
+        elif result.status == 491 and move.cause != BY_COMMAND:
+            self._glare_party = party
         move.failures += delay_ms > 0
         move.failed_party, move.retry_at_ms = index + 1, self._worker.wall_ms + delay_ms
         sessions = self.conversation.sessions
@@ -476,8 +479,17 @@ class MoveRun:
     ) -> None:
         has_returned = result.outcome is Outcome.ACCEPTED
         self._move.state = MoveState.NOT_STARTED if has_returned else state_before
+        if self._is_glare_party_backing_off():
+            self._move.retry_at_ms = 0
         self._end_attempt(has_returned and may_give_up)
         self._note_interruption(split_since_ms, result)
+
+    def _is_glare_party_backing_off(self) -> bool:
+        """Return True if the request that crossed ours has got 491 during this attempt (RFC 3261 §14.1)."""
+        before = self._glare_party
+        return before is not None and any(
+            party.reference == before.reference and party.cseq > before.cseq for party in self.conversation.parties
+        )
 
     def _end_attempt(self, may_give_up: bool, change: Callable[[Dialog], None] | None = None) -> None:
         self._move.reinviting_until_ms = 0

@@ -262,6 +262,26 @@ def test_glare(office, reason, party, retries_itself):
     assert len(finish(office, call)["media"]["moves"]) == 1
 
 
+@pytest.mark.parametrize("reason", ["crash", "command"])
+@pytest.mark.parametrize("has_crossed", [False, True])
+def test_glare_is_not_waited_out_if_the_party_gets_491_while_the_other_returns(office, reason, has_crossed):
+    alice, bob = connect(office, kinds=("webrtc", "rtp"))  # the callee goes second, and its glare takes over 2 s
+    bob.endpoint.reinvite_status = 100
+    office.start_move(reason)
+    for _ in range(100):
+        count_invites(bob) == 1 and office.run(0.1)
+    alice.endpoint.reinvite_status = 100
+    bob.respond(491)
+    if has_crossed:
+        bob.hold(False)
+        assert bob.sip.received[-1].status == 491
+    alice.endpoint.reinvite_status = bob.endpoint.reinvite_status = 200
+    alice.respond(200), office.wait(1)
+    assert count_invites(bob) == (3 if has_crossed and reason == "crash" else 2)
+    office.wait(5)
+    office.assert_connected(alice, bob)
+
+
 @each_party
 def test_party_that_renegotiates_before_a_loss_is_noticed_keeps_its_origin(office, party):
     calls = connect(office, kinds=("rtp", "rtp"))
