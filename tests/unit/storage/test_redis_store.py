@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
+import redis
 
 from loadtests.nodes.servers import wait_for
 from proxy.errors import SipherdError
@@ -28,7 +31,10 @@ def assert_client_fails_fast(url: str) -> None:
         assert (own.socket_connect_timeout, own.socket_timeout) == (2, 4), (
             "longer timeouts would look like a hung process"
         )
-        assert own.retry.get_retries() == 0, "no retries, because a failover may have happened"
+        command = Mock(side_effect=redis.ConnectionError)
+        with pytest.raises(redis.ConnectionError):
+            own.retry.call_with_retry(command, Mock())
+        assert command.call_count == 1, "no retries, because a failover may have happened"
 
 
 def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811

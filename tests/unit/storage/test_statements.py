@@ -5,6 +5,7 @@ Other databases are covered in tests/storage.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -63,6 +64,7 @@ def test_schema_matches_the_golden_file(request):
     ddl = ""
     for table in schema.METADATA.sorted_tables:
         text = str(CreateTable(table).compile(dialect=mysql.dialect()))
+        text = re.sub(r"(CHARSET=\w+) (ENGINE=\w+)", r"\2 \1", text)  # the order varies in older SQLAlchemy versions
         ddl += f"{' '.join(text.split())}; -- {schema.TABLE_VERSIONS.get(table, 'ours')}\n"
     if request.config.getoption("--rewrite"):
         recorded.write_text(ddl)
