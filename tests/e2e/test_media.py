@@ -266,7 +266,8 @@ def test_reinvite_moves_media_to_a_working_relay(local_setup, rtp_endpoints):
             assert len(alive.active_call_ids()) == 1
         finally:
             dead.process.send_signal(signal.SIGCONT)
-        assert wait_until(lambda: not dead.active_call_ids(), 20, 0.1)
+        # The parties keep sending, or the server would take the audio as stalled and repeat its offer.
+        assert wait_until(lambda: has_two_way_audio(one, other) and not dead.active_call_ids(), 20, 0.1)
         hang_up(alice, alice, bob, (invite, packet, answer))
     assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
 
