@@ -214,6 +214,7 @@ def test_binary_files_survive_the_way_to_a_node():
 def test_nodes_of_another_site_keep_their_configuration(tmp_path):
     config = tmp_path / "sipherd.toml"
     (tmp_path / "node-id").write_text("1")
+    (tmp_path / "var").mkdir()  # or the check would run as the user of an installed package
     config.write_text(
         '[node]\nid = "file:node-id"\nruntime_dir = "var"\nsecret = "the secret of both sites, 32 bytes"\n'
         '[cluster]\nbind = "tcp://127.0.0.1"\ninsecure = true\npeers = { 2 = "tcp://127.0.0.2" }\n'
