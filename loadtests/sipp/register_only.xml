@@ -13,7 +13,7 @@
       Call-ID: [call_id]
       CSeq: 1 REGISTER
       Contact: <sip:[service]@[target]>
-      Expires: 600
+      Expires: 3600
       Content-Length: 0
 
     ]]>
