@@ -112,7 +112,7 @@ def renew_the_certificate(provider, node, apply):
 def replace_a_machine(provider, node, join, start):
     node.kill_all_processes()
     shutil.rmtree(node.directory)
-    (node.directory / "var").mkdir(parents=True)  # or `join` would choose the user of an installed package
+    node.runtime_dir.mkdir(parents=True)  # or `join` would choose the user of an installed package
     other = provider.pair.active
     assert "No route to host" in other.sipherd("sipherd cluster apply", status=1)
     export, join = join.split(" | ")
