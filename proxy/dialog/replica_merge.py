@@ -56,6 +56,7 @@ from proxy.dialog.layout import (
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
+    FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
     INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
@@ -150,6 +151,8 @@ _CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
 )
 # optional fields that are written together with the 2xx
 _FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
+# optional fields that the SDP answer in a 2xx changes, and later offers too
+_MEDIA_FIELDS = (b"media", b"media_node", b"move", b"before_move")
 _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
@@ -317,7 +320,8 @@ def _with_earlier_answer_time(winner: bytes, leg_offset: int, loser: bytes, lose
 
 def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bytes:
     """Merge two nodes' copies of a dialog record: return `winner` with the callee's Contact, route
-    set and SDP filled in from the other copy.
+    set and SDP filled in from the other copy. It also gets that copy's media session, which has the
+    SDP answer, unless its own node has begun a move or handled a later request.
 
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
     replica `loser`.
@@ -334,6 +338,11 @@ def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser
             winner = replace_leg_field(winner, leg_offset, field, read_leg_field(loser, loser_leg_offset, field))
     for name in _FIELDS_WRITTEN_WITH_2XX:
         winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    is_anchored = get_u32(winner, FLAGS_OFFSET) & get_u32(loser, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY != 0
+    has_later_request = _has_higher_cseq(loser, loser_leg_offset, winner, leg_offset)
+    if is_anchored and not has_later_request and not read_optional_field_value(winner, b"move"):
+        for name in _MEDIA_FIELDS:
+            winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
     draft = mutable_copy(winner)
     draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (

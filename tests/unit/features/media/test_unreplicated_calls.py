@@ -105,6 +105,28 @@ def test_running_transfer_survives_a_later_write_that_has_missed_it(tmp_path, tr
     assert not decode_dialog_record(b"", merge(running, read_as_peer(later_by=1))).transfer_state, "it has failed"
 
 
+@pytest.mark.parametrize("has_new_offer", [False, True])
+def test_sdp_answer_survives_an_ack_that_overtakes_its_replication(tmp_path, has_new_offer):
+    call = Call(proxy := MediaProxy(tmp_path, policy))
+    tracker, merge = join_cluster(proxy), DialogCodec().merge
+    call.send_invite(), call.reply(call.bob, 180, "INVITE")
+    ringing = find_dialog(tracker, call).encoded_record
+    call.reply(call.bob, 200, "INVITE", sdp(5000))
+    answered = find_dialog(tracker, call)
+    tracker.store.commit_record(answered.key, answered.cas_token, ringing)
+    tracker.store.rules = DialogTrackingSettings(node_id=2, replicated=True)
+    proxy.wait(0.01), call.ack()
+    has_new_offer and call.request(call.alice, "INVITE", sdp(4002))
+    acknowledged = find_dialog(tracker, call)
+
+    one, other = answered.encoded_record, acknowledged.encoded_record
+    merged = merge(one, other)
+    assert merged == merge(other, one) == merge(merged, one) == merge(other, merged)
+    assert answered.media_relay_state != acknowledged.media_relay_state
+    expected = acknowledged if has_new_offer else answered
+    assert decode_dialog_record(b"", merged).media_relay_state == expected.media_relay_state
+
+
 class TwoNodes:
     """One dialog table that two nodes serve in turn, each with its own relay at the same loopback address."""
 
