@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
 
@@ -101,6 +102,9 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
         if last_origin is not None and (last_origin.is_rewritten or dialog.has_bridge_state() or dialog.media_move):
             version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
             sent_origin[0] = last_origin._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
+        elif last_origin is None and dialog.media_move and dialog.state == DialogState.CONFIRMED:
+            # Another node has sent the party's last SDP, which may have had this version and other ports.
+            sent_origin[0] = origin._replace(is_rewritten=True, version=origin.version + 1)
         return dialog.put_entry(_SDP_ORIGINS_RECORD_FIELD, party_key, sent_origin[0].encode())
 
     dialog.update(update)

@@ -14,7 +14,7 @@ from proxy.dialog.ended_call import build_call_history_entry
 from proxy.dialog.layout import FLAG_CALLER_IS_GATEWAY
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state, remove_pending_invite_state
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
-from proxy.features.media.anchoring import load_media_session
+from proxy.features.media.anchoring import load_media_session, store_media_session
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.shm.location_table import LocationTable
@@ -122,6 +122,28 @@ def test_call_that_a_party_has_moved_is_checked_for_audio(office, has_seen_offer
         office.wait(1)
     assert count_invites(bob) == invites
     assert "no_audio_from" not in finish(office, alice)["media"]["moves"][0]
+
+
+@each_reason
+@pytest.mark.parametrize("kinds", [("rtp", "rtp"), ("srtp", "rtp"), ("rtp", "webrtc")], ids=" to ".join)
+@pytest.mark.parametrize("has_offer", [True, False])
+def test_call_moves_although_its_sdp_answer_was_not_replicated(office, reason, kinds, has_offer):
+    calls = connect(office, kinds=kinds, has_offer=has_offer)
+    session = load_media_session(*office.dialogs())
+    del session.sdp_by_tag[session.answerer_tag]
+    session.answerer_tag = b""
+    assert store_media_session(*office.dialogs(), session)
+    offerer, answerer = calls if has_offer else calls[::-1]
+    answerer.version -= 1  # like a phone that repeats an unchanged SDP
+    offerer.endpoint.checker.checks_origin = False  # no node knows the last version, so the next may skip one
+    before = offerer.remote.splitlines()[1].split()
+    office.start_move(reason), office.wait(2)
+    office.assert_connected(*calls)
+    after = offerer.remote.splitlines()[1].split()
+    assert int(after.pop(2)) > int(before.pop(2))
+    assert after == before
+    (move,) = finish(office, calls[0])["media"]["moves"]
+    assert move["seconds"] < 1.5
 
 
 @each_reason
