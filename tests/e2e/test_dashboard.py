@@ -21,6 +21,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, hang_up
+from tests.support.servers.process_harness import frozen
 from workers.storage.setup import create_tables
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")]
@@ -156,8 +157,9 @@ def test_every_grafana_query_has_data(cluster):
     ask = cluster.prometheus.query
     wait_for(lambda: len(ask("count_over_time(sipherd_peer_up[1m]) > 1")) == 2)
     for round in (1, 2):  # a new counter needs a second value to show an increase
-        cluster.call()
-        cluster.call(reject_status=403)
+        with frozen(cluster.prometheus.process.pid):  # a first value from between the calls would skew the ratios
+            cluster.call()
+            cluster.call(reject_status=403)
         wait_for(lambda: ask(f"sipherd_gateway_attempts_total == {2 * round}"))  # noqa: B023
     # A late scrape leaves a gap, so all panels are queried at one time without a gap.
     whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2 and sum(sipherd_failures_total) == 4"
