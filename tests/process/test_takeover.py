@@ -211,7 +211,7 @@ def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, parties, 
     os.kill(one.pid, signal.SIGKILL)
     other.ctl("clusterer_shtag_set_active", tag="vip/1")
     other_address = ("127.0.0.1", other.port)
-    assert parties.callee.receive_raw(WAIT_TIMEOUT_S)
+    parties.callee.expect(method="INVITE")
     parties.callee.respond(invite, 180, "Ringing", destination=other_address)
     parties.callee.expect(method="CANCEL")
     parties.callee.respond(invite, 487, "Request Terminated", destination=other_address)

@@ -133,6 +133,7 @@ def test_new_connections_go_to_new_version_while_old_streams_processes_drain(mak
                 programs.install(version)
                 upgrade(server, f" upgraded version={version} ")
             phones += [stack.enter_context(StreamPhone("alice", address)) for _ in range(5)]
+            assert all(phone.try_register("alice") for phone in phones[-5:])  # or they are closed after 32 s
             for phone in phones:
                 phone.send(b"\r\n\r\n")
                 assert phone.sock.recv(2) == b"\r\n"
