@@ -176,8 +176,8 @@ def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, AutoReplyUserA
         for name in failing:
             assert wait_until(lambda name=name, up=up: is_up(server, name) == up, WAIT_TIMEOUT_S)
     before = {name: len(trunk.received_requests("REGISTER")) for name, trunk in failing.items()}
-    for name, trunk in failing.items():  # in parallel, because it takes up to 20 s
-        trunk.expect("REGISTER", after=before[name])
+    # A refresh comes within 20 s. If one fell into the outage, it is repeated after 60 s.
+    assert wait_until(lambda: all(failing[name].received_requests("REGISTER")[n:] for name, n in before.items()), 100)
     with Phone("caller", (server.host, server.port)) as phone:
         for trunk in failing.values():
             call(phone, trunk)
