@@ -19,9 +19,12 @@ cdef class SdpRewritingFork(Fork):
     cdef readonly dict rewritten_offers
     cdef dict branches_awaiting_offer
     cdef readonly list queued_responses
+    cdef long long own_cseq_before_relay
     cdef init_sdp_rewriting(self, CallLegs legs, Message message)
     @cython.locals(message=Message, receiver=ReceivingLeg, offer_key=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
+    @cython.locals(dialog=Dialog)
+    cdef long long _read_own_cseq(self) except -1
     @cython.locals(count=int, other=Branch)
     cdef int _count_rejected_offers(self, Branch branch) except -1
     cdef bytes _offer_key(self, Branch branch)

@@ -59,6 +59,7 @@ class SdpRewritingFork(Fork):
         self.branches_awaiting_offer: dict[bytes, list[Branch]] = {}
         # queued responses, in order of arrival
         self.queued_responses: list[tuple[Branch, Message]] = []
+        self.own_cseq_before_relay = 0
 
     # -- requests -----------------------------------------------------------------------------
 
@@ -78,9 +79,20 @@ class SdpRewritingFork(Fork):
         branches = self.branches_awaiting_offer.setdefault(offer_key, [])
         branches.append(branch)
         if len(branches) == 1:
+            self.own_cseq_before_relay = self._read_own_cseq()
             receiver = self.legs.route_message(self.original_request, _phone_address(branch))
             receiver.via_branch, receiver.rejected_offer_count = offer_key, self._count_rejected_offers(branch)
             produce_sdp(self.worker, receiver, self.original_request, partial(self._on_offer_rewritten, offer_key))
+
+    def _read_own_cseq(self) -> int:
+        """Return the CSeq of this server's last request to the receiver of a re-INVITE or UPDATE; otherwise 0."""
+        dialog, tracker = self.legs.dialog, self.worker.dialog_tracker
+        if not self.is_in_dialog or tracker is None or not dialog.has_leg():
+            return 0
+        if self.original_request.method not in ("INVITE", "UPDATE"):
+            return 0
+        receiver = tracker.find_party(dialog.recipient().reference)
+        return 0 if receiver is None else receiver.own_cseq
 
     def _count_rejected_offers(self, branch: Branch) -> int:
         """Return how many earlier branches the target of `branch` has rejected because of their SDP."""
@@ -104,6 +116,9 @@ class SdpRewritingFork(Fork):
     def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
         """Send the branches that were waiting for the media relay to rewrite their SDP offer. If
         `offer` is None, the relay has failed, and those branches fail with 503.
+
+        If a request of this server has overtaken the offer meanwhile, the receiver would reject its lower CSeq with 500
+        (RFC 3261 §12.2.2). The sender gets 491 instead, after which it tries again (§14.1).
         """
         now = self.worker.now
         self.rewritten_offers[offer_key] = offer
@@ -113,6 +128,8 @@ class SdpRewritingFork(Fork):
             if offer is None:
                 self.forwarding.is_media_relay_available = False
                 self.close_branch(branch, 503, None, now)
+            elif self._read_own_cseq() > self.own_cseq_before_relay:
+                self.close_branch(branch, 491, None, now)
             else:
                 self.send_branch(branch, now)
 

@@ -16,7 +16,9 @@ from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session, store_media_session
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
+from proxy.features.media_moves.conversation import Conversation
 from proxy.features.stored_requests.request_store import RequestStore
+from proxy.features.uac.leg import Legs
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from proxy.sip.patching import build_cancel
@@ -282,6 +284,39 @@ def test_glare(office, reason, party, retries_itself):
     call.respond(491), retries_itself and call.hold(False), office.wait(5)
     office.assert_connected(*calls)
     assert len(finish(office, call)["media"]["moves"]) == 1
+
+
+@each_party
+@pytest.mark.parametrize("is_transferred", [False, True])
+@pytest.mark.parametrize("own_request", ["move", "ping to the receiver", "ping to the sender"])
+def test_offer_that_waits_for_a_silent_relay_is_not_sent_out_of_order(office, party, is_transferred, own_request):
+    calls = connect(office, kinds=("rtp", "rtp"))
+    if is_transferred:
+        carol = office.phone("carol", "rtp")
+        calls[1].transfer("carol"), office.wait(2)
+        calls = calls[0], carol.call
+    sender, receiver = calls[party], calls[1 - party]
+    office.unreachable_relays.update(load_media_session(call).relay_name for call in office.dialogs())
+    office.unreachable_relays.discard(RELAY_NAMES[1] if len(office.unreachable_relays) > 1 else "")
+    office.is_unreachable_relay_silent = True
+    office.expected_warnings |= {"media relay is down", "media relay is up again"}
+    # The receiver never sees a rejected offer, and so misses its o= version.
+    receiver.endpoint.checker.checks_origin = own_request != "ping to the receiver"
+    sender.hold(False)
+    if own_request == "move":
+        office.is_unreachable_relay_silent = False
+        office.start_move("cut link"), office.run(0.1)
+    else:
+        host = (receiver if own_request == "ping to the receiver" else sender).endpoint.at.host
+        parties = Conversation(office.world.worker.dialog_tracker, office.dialogs()[0]).parties
+        (pinged,) = (each for each in parties if host + b":" in each.address)
+        office.world.worker.features[Legs].leg(pinged.reference).ping(lambda _: None)
+    office.wait(6)
+    cseqs = [each.cseq for each in receiver.sip.received if each.is_request and each.method != "ACK"]
+    assert cseqs == sorted(cseqs)
+    status = [each.status for each in sender.sip.received if each.cseq_method == "INVITE" and each.status][-1]
+    assert status in {"move": (200, 491), "ping to the receiver": (491,), "ping to the sender": (200,)}[own_request]
+    office.assert_connected(*calls)
 
 
 @pytest.mark.parametrize("reason", ["crash", "command"])
