@@ -85,7 +85,8 @@ def audit_traffic(
         call_faults = [*_find_call_violations(call)]
         silence_s = 0.0 if has_failed else measure_silence_s(call, recoveries)
         if silence_s > _allow_silence_s(call, cdrs[call], len(recoveries)):
-            call_faults.append(f"silent: for {silence_s:.1f} s that no failed relay explains")
+            periods = ", ".join(f"{start:.1f} to {end:.1f}" for start, end in list_silences(call, recoveries))
+            call_faults.append(f"silent: for {silence_s:.1f} s that no failed relay explains ({periods})")
         cdr_faults = [*_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))]
         faults = call_faults + cdr_faults
         if faults and had_replication_outage(original_call):
