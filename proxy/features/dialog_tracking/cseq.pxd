@@ -3,7 +3,6 @@ cimport cython
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.cseq_shift cimport cseq_before_forwarding, translate_cseq_for_forwarding
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.dialog.view cimport Party
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.cseq cimport copy_response_with_cseq
 from proxy.core.forwarding cimport ForwardingState
@@ -11,7 +10,7 @@ from proxy.sip.message cimport Message
 
 cdef int CSEQ
 
-@cython.locals(message=Message, cseq="unsigned int", changes=HeaderChanges, recipient=Party)
+@cython.locals(message=Message, cseq="unsigned int", changes=HeaderChanges)
 cpdef translate_in_dialog_request_cseq(ForwardingState forwarding_state, Dialog dialog)
 cpdef restore_refer_event_id(ForwardingState forwarding_state, Dialog dialog)
 @cython.locals(dialog=Dialog, cseq="unsigned int")

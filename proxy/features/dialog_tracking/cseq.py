@@ -16,12 +16,7 @@ from proxy.core.cseq import (
     read_cseq_offset,
 )
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.cseq_shift import (
-    allocate_cseq,
-    cseq_before_forwarding,
-    set_initial_cseq_shift,
-    translate_cseq_for_forwarding,
-)
+from proxy.dialog.cseq_shift import cseq_before_forwarding, set_initial_cseq_shift, translate_cseq_for_forwarding
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
@@ -39,14 +34,8 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     message = forwarding_state.message
     if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding_state.flow_tokens:
         _store_cseq_offset_from_route(forwarding_state, dialog)
-    if forwarding_state.original_cseq:
-        return
-    recipient = dialog.recipient()
-    cseq = translate_cseq_for_forwarding(recipient, message.cseq)
-    if cseq < recipient.own_cseq and message.cseq == recipient.shift_base and message.method == "BYE":
-        # A crash has lost the first copy, and a ping has followed. The old CSeq would get 500 (RFC 3261 §12.2.2).
-        cseq = recipient.update(allocate_cseq, message.cseq) or cseq
-    if cseq == message.cseq:
+    cseq = translate_cseq_for_forwarding(dialog.recipient(), message.cseq)
+    if cseq == message.cseq or forwarding_state.original_cseq:
         return
     forwarding_state.original_cseq = message.cseq
     changes = forwarding_state.header_changes()

@@ -191,25 +191,6 @@ def test_no_ping_takes_the_cseq_of_a_bye_that_awaits_its_response(flow: Flow, ea
     assert cseqs == sorted(set(cseqs))
 
 
-@pytest.mark.parametrize("earlier_rounds", [0, 2])
-@pytest.mark.parametrize("later_crashes", [[], ["crash"]])
-@pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
-def test_bye_that_a_ping_has_overtaken_after_a_crash_gets_a_higher_cseq(
-    flow: Flow, earlier_rounds, later_crashes, side, other
-) -> None:
-    flow.run(["wait 30", "sweep", "reply alice 200 OPTIONS", "reply bob 200 OPTIONS"] * earlier_rounds)
-    flow.run(["wait 29", f"bye {side}", "crash", "wait 1", "sweep", f"retransmit {side} BYE"])
-    _, ping, bye = flow.phones[other].received[-3:]
-    assert (ping.method, bye.method) == ("OPTIONS", "BYE")
-    assert bye.cseq > ping.cseq
-    first_bye = flow.phones[side].last_sent("BYE")
-    flow.run([*later_crashes, f"reply {other} 200 BYE"])
-    response = flow.phones[side].received[-1]
-    assert response.status == 200
-    assert b"CSeq: %d BYE" % response.cseq in first_bye
-    assert records(flow.world.dialog_table)[0].end_reason_text.endswith("stream BYE")
-
-
 def test_bye_that_arrives_just_after_the_481_to_a_ping_determines_the_end(flow: Flow) -> None:
     flow.run(["wait 30", "sweep", "reply alice 481 OPTIONS", "wait 0.5", "bye alice"])
     flow.run(["wait 1", "reply bob 200 BYE"])
