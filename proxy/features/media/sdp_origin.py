@@ -129,7 +129,7 @@ def continue_origin_of(previous_sdp: bytes, sdp: bytes) -> bytes:
 
 
 def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None:
-    """Have a party's o= lines rewritten even after the transfer state of its call has been removed."""
+    """Keep rewriting a party's o= lines even after the transfer state of its call has been removed."""
 
     def update(dialog: Dialog) -> bool:
         origin = _last_sdp_origin(dialog, party)

@@ -245,7 +245,8 @@ class MoveRun:
         sessions = conversation.sessions
         is_idle = all(session.offerer_tag and session.answerer_tag for _, session in sessions)
         is_answer_lost = not all(map(conversation.sdp_from, conversation.parties))
-        if is_idle or is_answer_lost or self._move.reinviting_until_ms:  # the last is an interrupted attempt's offer
+        # With `reinviting_until_ms`, the pending offer is that of an interrupted attempt.
+        if is_idle or is_answer_lost or self._move.reinviting_until_ms:
             self._busy_until_ms = 0
         elif not self._busy_until_ms:
             is_urgent = self._move.cause != BY_COMMAND
@@ -281,7 +282,7 @@ class MoveRun:
         ranks = [
             (
                 party.is_caller and conversation.has_early_media,  # the SDP in the 2xx must count as an answer
-                not conversation.sdp_from(party),  # another node had it; the party's answer replaces it
+                not conversation.sdp_from(party),  # its SDP was not replicated, and its answer will supply it
                 self._is_disconnected(party),
                 self._move.failed_party == index + 1,
                 b"a=ice-ufrag:" in conversation.sdp_from(party),
