@@ -67,12 +67,27 @@ def test_checks_may_run_separately_and_each_runs_once(checkout):
 
 @pytest.mark.parametrize(
     ("name", "missing"),
-    [("CHANGELOG.md", []), ("workers/system/version.py", []), ("proxy/core.py", GATES), ("requirements/a.txt", GATES)],
+    [
+        *[(name, []) for name in ("CHANGELOG.md", "workers/system/version.py", "conf/container/kubernetes.yaml")],
+        *[(name, GATES) for name in ("proxy/core.py", "requirements/a.txt", "conf/routing.py")],
+    ],
 )
 def test_only_a_change_of_the_product_voids_the_records(checkout, name, missing):
     checkout.run(".ci/gate")
     checkout.commit(name, "second")
     assert checkout.list_missing() == missing
+
+
+def test_committed_records_hold_in_another_clone(checkout, tmp_path_factory):
+    checkout.run(".ci/gate", "debian-13")
+    checkout.commit("CHANGELOG.md", "second")
+    clone = tmp_path_factory.mktemp("clone")
+    checkout.run("git", "clone", ".", clone)
+    (clone / "during-check").write_text("true")
+    checkout.root = clone
+    assert checkout.list_missing() == GATES[1:]
+    assert checkout.run(".ci/gate", "debian-13", "full").returncode == 0
+    assert checkout.list_missing() == GATES[2:]
 
 
 @pytest.mark.parametrize("script", ["false", "echo second >proxy/core.py"])
