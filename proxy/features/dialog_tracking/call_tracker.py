@@ -45,6 +45,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
     route_by_record,
 )
 from proxy.features.dialog_tracking.leg_guard import LegGuard
+from proxy.features.dialog_tracking.overtaken_byes import OvertakenByes
 from proxy.features.dialog_tracking.setup_state import (
     find_stored_branch,
 )
@@ -315,3 +316,4 @@ def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> 
     worker.dialog_tracker = tracker
     worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
     worker.features[LegGuard] = None if tracker is None else LegGuard()
+    worker.features[OvertakenByes] = None if tracker is None else OvertakenByes()

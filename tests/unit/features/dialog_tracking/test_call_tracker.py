@@ -191,6 +191,37 @@ def test_no_ping_takes_the_cseq_of_a_bye_that_awaits_its_response(flow: Flow, ea
     assert cseqs == sorted(set(cseqs))
 
 
+@pytest.mark.parametrize("earlier_rounds", [1, 2])
+@pytest.mark.parametrize("later_crashes", [[], ["crash"]])
+@pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
+def test_bye_that_a_ping_has_overtaken_is_resent_with_a_higher_cseq(
+    flow: Flow, earlier_rounds, later_crashes, side, other
+) -> None:
+    flow.run(["wait 30", "sweep", "reply alice 200 OPTIONS", "reply bob 200 OPTIONS"] * earlier_rounds)
+    flow.run(["wait 29", f"bye {side}", "crash", "wait 1", "sweep", f"retransmit {side} BYE"])
+    flow.run([f"reply {other} 500 BYE"])
+    ping, overtaken, resent = flow.phones[other].received[-3:]
+    assert (ping.method, overtaken.method, resent.method) == ("OPTIONS", "BYE", "BYE")
+    assert overtaken.cseq < ping.cseq < resent.cseq
+    assert resent.branch != overtaken.branch
+    flow.run([*later_crashes, f"reply {other} 200 BYE"])
+    response = flow.phones[side].received[-1]
+    assert response.status == 200
+    assert b"CSeq: %d BYE" % response.cseq in flow.phones[side].last_sent("BYE")
+    (record,) = records(flow.world.dialog_table)
+    assert record.end_reason == (EndReason.DOWNSTREAM_BYE if side == "alice" else EndReason.UPSTREAM_BYE)
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_500_to_a_bye_with_the_highest_cseq_is_forwarded(flow: Flow, is_overtaken) -> None:
+    flow.run(["wait 30", "sweep", "reply alice 200 OPTIONS", "reply bob 200 OPTIONS", "wait 29", "bye alice"])
+    if is_overtaken:
+        flow.run(["crash", "wait 1", "sweep", "retransmit alice BYE", "reply bob 500 BYE"])
+    flow.run(["reply bob 500 BYE"])
+    assert flow.phones["alice"].received[-1].status == 500
+    assert [message.method for message in flow.phones["bob"].received].count("BYE") == 1 + 2 * is_overtaken
+
+
 def test_bye_that_arrives_just_after_the_481_to_a_ping_determines_the_end(flow: Flow) -> None:
     flow.run(["wait 30", "sweep", "reply alice 481 OPTIONS", "wait 0.5", "bye alice"])
     flow.run(["wait 1", "reply bob 200 BYE"])
