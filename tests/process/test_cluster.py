@@ -9,7 +9,7 @@ import signal
 import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -404,7 +404,8 @@ def test_restart_with_old_table_does_not_restore_removed_binding(two):
         wait_for(lambda user=user: has_binding(one, user))
     members = [other.pid, *other.children().values()]
     for pid in members:
-        os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # the kernel also kills the children of a dead supervisor
+            os.kill(pid, signal.SIGKILL)
     other.process.wait()  # type: ignore[union-attr]
     wait_for(lambda: not any(map(is_alive, members)))
     register(one, "alice", cseq=2, expires=0)
