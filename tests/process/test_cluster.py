@@ -9,12 +9,13 @@ import signal
 import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any
 
 import pytest
 import zmq
 
+from loadtests.machine.processes import signal_tree
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from tests.process.cluster_harness import (
     Pair,
@@ -402,10 +403,7 @@ def test_restart_with_old_table_does_not_restore_removed_binding(two):
     for user in ("alice", "bob"):
         register(other, user)
         wait_for(lambda user=user: has_binding(one, user))
-    members = [other.pid, *other.children().values()]
-    for pid in members:
-        with suppress(ProcessLookupError):  # the kernel also kills the children of a dead supervisor
-            os.kill(pid, signal.SIGKILL)
+    members = signal_tree(other.pid, signal.SIGKILL)
     other.process.wait()  # type: ignore[union-attr]
     wait_for(lambda: not any(map(is_alive, members)))
     register(one, "alice", cseq=2, expires=0)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.machine.processes import signal_tree
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from tests.support.servers.process_harness import SETTINGS, SHORT_TIMEOUT_SETTINGS, Server, ask_pid, is_alive, wait_for
 from workers.cli import quick_commands
@@ -153,9 +154,7 @@ def test_restart_keeps_registrations(server):
 
 def test_restart_after_sigkill_keeps_registrations(server):
     register(server, 20)
-    for pid in [server.pid, *server.children().values()]:
-        with suppress(ProcessLookupError):  # the kernel also kills the children of a dead supervisor
-            os.kill(pid, signal.SIGKILL)
+    signal_tree(server.pid, signal.SIGKILL)
     server.wait()
     server.start()
     assert registered(server) == 20
