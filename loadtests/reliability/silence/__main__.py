@@ -8,9 +8,9 @@ calls start on the active node's relay. Half of them are between phones, the oth
 A call counts as silent while either party receives no RTP. Each combination of fault and transport gets a new pair.
 
 Faults: power (the active node and its relay), restart (of the only relay), crash (of one of two relays), cut (the
-control link to one of two relays), cut-only (to the only relay), no-rtp (one of two relays receives none) and command
-(rtpengine_move). False alarms, which must cause no re-INVITE: stall (of the control link, for 3 s), pause (of the
-relay, for 3 s) and fragments (large responses are lost).
+control link to one of two relays), cut-only (to the only relay, so that the other node takes over), no-rtp (one of two
+relays receives none) and command (rtpengine_move). False alarms, which must cause no re-INVITE: stall (of the control
+link, for 3 s), pause (of the relay, for 3 s) and fragments (large responses are lost).
 
 With --habits, the callers take turns in the habits of ledger/habits.py. One that cannot be moved may stay silent if its
 CDR says so, but not after a command.
@@ -58,6 +58,7 @@ class _Fault(NamedTuple):
     inject: Callable[[AnchoringPair], None]
     is_false_alarm: bool = False
     extra_silence_s: float = 0.0
+    recovery_delay_s: float = 0.0  # until the calls move, although they still have audio
 
 
 _FAULTS: Final = {
@@ -65,7 +66,7 @@ _FAULTS: Final = {
     "restart": _Fault("local", lambda pair: pair.inject_relay_restart(0)),
     "crash": _Fault("shared", lambda pair: pair.kill_relay(pair.active_node)),
     "cut": _Fault("shared", lambda pair: pair.active_node.relay.set_control_link(False)),
-    "cut-only": _Fault("local", lambda pair: pair.active_node.relay.set_control_link(False)),
+    "cut-only": _Fault("local", lambda pair: pair.active_node.relay.set_control_link(False), recovery_delay_s=8),
     "no-rtp": _Fault("shared", lambda pair: pair.active_node.relay.drop_rtp(), extra_silence_s=12),
     "command": _Fault("shared", AnchoringPair.move_calls),
     "stall": _Fault("shared", lambda pair: pair.inject_relay_control_cut(3), True),
@@ -208,7 +209,8 @@ def _run_trial(args: argparse.Namespace, directory: Path, fault: str, transport:
         parties.traffic.habits, trial = cycle(habits), _Trial(pair, parties, fault, limit_s)
         trial.establish_calls(args.calls, relays == "shared")
         observation_s = _OBSERVATION_WITH_HABITS_S if has_habits else _OBSERVATION_S
-        figures = trial.measure(observation_s + _FAULTS[fault].extra_silence_s) | {"silence_limit_s": limit_s}
+        observation_s += _FAULTS[fault].extra_silence_s + _FAULTS[fault].recovery_delay_s
+        figures = trial.measure(observation_s) | {"silence_limit_s": limit_s}
         figures |= trial.end_calls()
     parties.print_traces(trial.violations[:3])
     return {"calls": args.calls, "packet_interval_s": interval_s, **figures, "violations": len(trial.violations)}
