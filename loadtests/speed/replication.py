@@ -45,6 +45,7 @@ from loadtests.results.command import build_option_parser
 
 POLL_INTERVAL_S = 0.0002
 _REPLICATION_TIMEOUT_S = 2.0
+_IDLE_PAUSE_S = 0.05  # more than 40 changes per second are a steady load, which is replicated in batches
 _ServerAddress = tuple[str, int]
 
 
@@ -64,19 +65,18 @@ def _measure_user_replication_lag(phone: Phone, server: _ServerAddress, user: st
     return -1.0
 
 
-def _measure_replication_lag(first: _ServerAddress, second: _ServerAddress, count: int = 300) -> dict[str, Any]:
-    """Register `count` phones at `first`, and measure how long each takes to be replicated to
-    `second`. Return the percentiles in ms, and the number that never arrived.
+def _measure_replication_lag(
+    first: _ServerAddress, second: _ServerAddress, pause_s: float = 0.0, count: int = 300
+) -> dict[str, Any]:
+    """Register `count` phones at `first`, each after `pause_s`, and measure how long each takes to be
+    replicated to `second`. Return the percentiles in ms, and the number that never arrived.
     """
-    run = f"{time.time_ns():x}"
+    run, all_lags = f"{time.time_ns():x}", []
     with Phone("probe", first) as phone:
-        users = (f"lag{run}{number}" for number in range(count))
-        all_lags = [
-            _measure_user_replication_lag(phone, second, user)
-            if phone.try_register(user, timeout=_REPLICATION_TIMEOUT_S) == 200
-            else -1.0
-            for user in users
-        ]
+        for user in (f"lag{run}{number}" for number in range(count)):
+            time.sleep(pause_s)
+            is_registered = phone.try_register(user, timeout=_REPLICATION_TIMEOUT_S) == 200
+            all_lags.append(_measure_user_replication_lag(phone, second, user) if is_registered else -1.0)
     lags = sorted(lag * 1e3 for lag in all_lags if lag >= 0)
     lost = count - len(lags)
 
@@ -258,7 +258,9 @@ def main() -> int:
                 results |= _compare_standalone_and_pair(sipherd, first, second, args)
             if "lag" in parts:
                 rate = results.get("pair_per_second", 10_000) / 2
-                idle_lags = _measure_replication_lag((first.host, first.port), (second.host, second.port))
+                idle_lags = _measure_replication_lag(
+                    (first.host, first.port), (second.host, second.port), _IDLE_PAUSE_S
+                )
                 busy_lags = _measure_lag_under_load(first, second, rate, args.users)
                 results |= {f"idle_{name}": value for name, value in idle_lags.items()}
                 results |= {f"busy_{name}": value for name, value in busy_lags.items()}
