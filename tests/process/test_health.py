@@ -10,6 +10,8 @@ import pytest
 
 from loadtests.machine.ports import find_free_port
 from proxy.errors import ExitStatus
+from proxy.shm.arena import Arena
+from proxy.shm.worker_table import WorkerPhase, WorkerTable
 from tests.process.cluster_harness import start_both
 from tests.support.servers.health import wait_for_health
 from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, frozen, wait_for
@@ -22,6 +24,8 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
     server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60"), "sip").start()
     wait_for_health(server, HealthStatus.SERVING, "serving")
     worker, all_pids = server.workers()[1], [server.pid, *server.children().values()]
+    table = WorkerTable.from_shared_memory(Arena.open_shared(str(server.runtime_dir / "workers.table")))
+    wait_for(lambda: table.lifecycle_phase(1) is WorkerPhase.SERVING)  # the check ignores a worker that is starting
     with frozen(worker):
         wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from udp worker 2")
     wait_for_health(server, HealthStatus.SERVING, "serving")
