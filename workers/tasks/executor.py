@@ -7,6 +7,7 @@ import errno
 from collections import defaultdict, deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from math import inf
 from typing import Final
 
 from proxy.features.tasks.client import describe_timeout
@@ -15,11 +16,14 @@ from workers.runtime.logs import Log
 from workers.runtime.task_calls import Outcome, OutcomeEncoder
 from workers.runtime.task_channel import Message, TaskChannel, TaskSpec
 from workers.settings.policy_script import RoutingScript
+from workers.tasks.backlog import CallBacklog
 
 _STUCK_AFTER_S: Final = 1.0  # from a call's timeout until it counts as stuck
 # This many timeouts in a row, over this time, may come from a leaked lock or an exhausted connection pool.
 _MAX_TIMEOUTS_IN_A_ROW: Final = 20
 _MAX_TIME_WITH_ONLY_TIMEOUTS_S: Final = 10.0
+# A call needs several iterations of the loop. Without a limit, overload would stretch those until every call times out.
+_MAX_STARTS_PER_ITERATION: Final = 8
 
 _CallKey = tuple[TaskChannel, int]
 _Running = tuple[float, "asyncio.Task[None] | Future[None]"]  # with its deadline
@@ -46,6 +50,9 @@ class TaskExecutor:
         self._timeout: Outcome = "timeout", describe_timeout(spec.timeout_s)
         self._threads = ThreadPoolExecutor(spec.settings.threads)
         loop.set_default_executor(self._threads)
+        self._max_running = inf if self._is_async else spec.settings.threads
+        self._backlog = CallBacklog[tuple[_CallKey, bytes]](spec.timeout_s)
+        self._is_start_scheduled = False
         self._running: dict[_CallKey, _Running] = {}
         self._cancelled: list[_Running] = []
         self._outcomes: deque[tuple[_CallKey, Outcome]] = deque()  # threads append to it
@@ -56,25 +63,47 @@ class TaskExecutor:
     @property
     def is_idle(self) -> bool:
         """True if no call is within its time limit."""
-        return not self._running
+        return not (self._running or self._backlog)
 
     def cancel_calls(self) -> bool:
         """Cancel all calls; return True if one is still running in a thread."""
         calls = [call for _, call in (*self._running.values(), *self._cancelled)]
         self._running.clear()
+        self._backlog.pop_expired(inf)
         return bool([call for call in calls if not call.cancel() and not call.done()])
 
     def start_calls(self, channel: TaskChannel, messages: list[Message]) -> None:
-        """Start a worker's calls, except those that have timed out in the queue."""
-        now = self._loop.time()
+        """Queue a worker's calls, and start as many as the process can take."""
         for call_id, deadline, data in messages:
-            key = channel, call_id
+            self._backlog.add(deadline, ((channel, call_id), data))
+        if not self._is_start_scheduled:
+            self._start_batch()
+
+    def _start_batch(self) -> None:
+        now = self._loop.time()
+        for _ in range(_MAX_STARTS_PER_ITERATION):
+            if not self._can_start_call():
+                break
+            deadline, (key, data) = self._backlog.pop_next(now)
             if deadline <= now:
-                self._send(channel, [(call_id, *self._timeout)])
+                self._send_timeout(key)
             elif self._is_async:
                 self._running[key] = deadline, self._loop.create_task(self._run_async(key, data))
             else:
                 self._start_in_thread(key, deadline, data)
+        self._is_start_scheduled = False
+        self._schedule_start()
+
+    def _can_start_call(self) -> bool:
+        return bool(self._backlog) and len(self._running) < self._max_running
+
+    def _schedule_start(self) -> None:
+        if not self._is_start_scheduled and self._can_start_call():
+            self._is_start_scheduled = True
+            self._loop.call_soon(self._start_batch)
+
+    def _send_timeout(self, key: _CallKey) -> None:
+        self._send(key[0], [(key[1], *self._timeout)])
 
     def _start_in_thread(self, key: _CallKey, deadline: float, data: bytes) -> None:
         try:
@@ -127,6 +156,7 @@ class TaskExecutor:
                 self._timeouts_in_a_row = self._timeouts_in_a_row + 1 if reason == "timeout" else 0
         for channel, messages in batches.items():
             self._send(channel, messages)
+        self._schedule_start()
 
     def expire_calls(self) -> None:
         """Cancel the calls whose time is up, and set `defect` if they do not end. A thread cannot be cancelled."""
@@ -141,6 +171,8 @@ class TaskExecutor:
                 call[1].cancel()
                 self._cancelled.append(call)
                 self._outcomes.append((key, self._timeout))
+        for key, _ in self._backlog.pop_expired(now):
+            self._send_timeout(key)
         self._flush()
         has_lasted = now - self._first_timeout_at > _MAX_TIME_WITH_ONLY_TIMEOUTS_S
         if has_lasted and self._timeouts_in_a_row >= _MAX_TIMEOUTS_IN_A_ROW:
