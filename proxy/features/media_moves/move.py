@@ -75,6 +75,8 @@ class MoveRun:
         self._split_since_ms = 0  # since when only one party has been on the new session; 0 if that is over
         self._has_returned_early = False  # the first party is back on the old session while the second is slow
         self._glare_party: Party | None = None  # as it was when it responded 491 to an offer that restores audio
+        self._addresses: list[bytes | None] = []  # of the parties, when the last attempt began
+        self._retry_poll_ms = _QUERY_INTERVAL_MS
 
     def _reload(self) -> bool:
         """Read the calls again. Finish and return False if they have ended, or another process has changed the move."""
@@ -198,8 +200,8 @@ class MoveRun:
                 self._attempt_when_ready()
         elif 0 < move.deadline_ms <= now and not conversation.is_emergency:
             self._end_call()
-        elif now < move.retry_at_ms:
-            self._scheduler.pause(self, min(move.retry_at_ms - now, _QUERY_INTERVAL_MS))
+        elif now < move.retry_at_ms and self._addresses in ([], self._list_addresses()):  # no party has reconnected
+            self._scheduler.pause(self, min(move.retry_at_ms - now, self._retry_poll_ms))
         elif (risk := self._evidence.find_reason_to_stay(conversation, move)) is not None:
             self._stay(risk)
         elif not self._is_ready():
@@ -240,7 +242,7 @@ class MoveRun:
     def _is_ready(self) -> bool:
         """Return False while a party is disconnected or renegotiating, or no relay is up."""
         now, conversation = self._worker.wall_ms, self.conversation
-        if now < self._reconnect_at_ms and any(map(self._is_disconnected, conversation.parties)):
+        if now < self._reconnect_at_ms and any(map(self._is_disconnected, self._list_addresses())):
             return False
         sessions = conversation.sessions
         is_idle = all(session.offerer_tag and session.answerer_tag for _, session in sessions)
@@ -254,11 +256,18 @@ class MoveRun:
         has_relays = all(choose_relay(self._media.relay_client, *each, self._move) for each in sessions)
         return has_relays and now >= self._busy_until_ms
 
-    def _is_disconnected(self, party: Party) -> bool:
+    def _list_addresses(self) -> list[bytes | None]:
+        return [self._find_address(party) for party in self.conversation.parties]
+
+    def _find_address(self, party: Party) -> bytes | None:
+        """Return a party's flow or NAT address; empty if requests go to its Contact, and None if there is no route."""
         try:
-            return find_closed_flow(self._worker, route_to_party(self._worker, party).nat_address) is not None
+            return route_to_party(self._worker, party).nat_address
         except BadMessage:
-            return True
+            return None
+
+    def _is_disconnected(self, address: bytes | None) -> bool:
+        return address is None or find_closed_flow(self._worker, address) is not None
 
     def _end_call(self) -> None:
         self._move.ends_call = 1
@@ -273,7 +282,7 @@ class MoveRun:
 
     def _start_attempt(self) -> None:
         """Re-INVITE first the party that is most likely to fail, or whose answer changes most."""
-        conversation, self._offers = self.conversation, []
+        conversation, self._offers, self._addresses = self.conversation, [], self._list_addresses()
         self._split_since_ms, self._has_returned_early, self._glare_party = 0, False, None
         self._has_turn, self._busy_until_ms = False, 0
         self._reconnect_at_ms = self._worker.wall_ms + _RECONNECT_INTERVAL_MS
@@ -283,7 +292,7 @@ class MoveRun:
             (
                 party.is_caller and conversation.has_early_media,  # the SDP in the 2xx must count as an answer
                 not conversation.sdp_from(party),  # its SDP was not replicated, and its answer will supply it
-                self._is_disconnected(party),
+                self._is_disconnected(self._addresses[index]),
                 self._move.failed_party == index + 1,
                 b"a=ice-ufrag:" in conversation.sdp_from(party),
                 not (party.is_gateway() or party.is_local),
@@ -445,7 +454,9 @@ class MoveRun:
         """Plan the next attempt. Meanwhile both parties use the old sessions, if those may still work."""
         move, party = self._move, self.conversation.parties[index]
         is_glare = result.outcome is Outcome.BUSY and move.failures < MAX_GLARE_RETRIES
-        is_temporary = is_glare or (result.outcome is Outcome.UNDELIVERABLE and self._is_disconnected(party))
+        is_undeliverable = result.outcome is Outcome.UNDELIVERABLE
+        is_temporary = is_glare or (is_undeliverable and self._is_disconnected(self._find_address(party)))
+        self._retry_poll_ms = _POLL_MS if is_undeliverable else _QUERY_INTERVAL_MS
         delay_ms = round(result.retry_after_s * 1_000)
         if not is_temporary:
             delay_ms = _retry_delay_ms(move.failures)

@@ -28,6 +28,7 @@ class Session:
             endpoint,
             ScriptedPhone(f"{endpoint.name}{len(endpoint.calls)}x", endpoint.at, endpoint.user),
         )
+        self.sip.contact = endpoint.contact or self.sip.contact
         self.port = 4000 + 10 * len(endpoint.calls)
         self.local = self.remote = self.dtls_role = ""
         self.version = self.ice_restarts = 0
@@ -130,6 +131,7 @@ class Endpoint:
         self.at = address(
             f"192.0.2.{number % 90 + 1}:5060" + (";transport=ws;flow=4" if self.profile == "webrtc" else "")
         )
+        self.contact = ""  # if it does not name the address `at`
         self.calls: list[Session] = []
         self.checker = OfferAnswerChecker()
         self.codecs = ["8"]  # in the order of its preference, which it keeps in an answer

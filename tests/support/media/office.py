@@ -42,7 +42,11 @@ class Office:
         self.names_profiles = True  # False: the policy calls `anchor_media()` without arguments
         dialogs = DialogSettings(enabled=True, capacity=1000)
         self.world = World(
-            directory, self.policy, dialogs=dialogs, listeners=("127.0.82.1:5060",), streams=("ws:127.0.82.1:8080",)
+            directory,
+            self.policy,
+            dialogs=dialogs,
+            listeners=("127.0.82.1:5060",),
+            streams=("ws:127.0.82.1:8080", "tcp:127.0.82.1:5060"),
         )
         self._to_server: deque[tuple[Endpoint, bytes]] = deque()
         self._to_relay: deque[tuple[str, bytes]] = deque()

@@ -9,6 +9,7 @@ import orjson
 import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.ended_call import build_call_history_entry
 from proxy.dialog.layout import FLAG_CALLER_IS_GATEWAY
@@ -19,14 +20,18 @@ from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.uac.leg import Legs
+from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
+from proxy.sip.address import address_with_transport, parse_address
 from proxy.sip.message import parse
 from proxy.sip.patching import build_cancel
+from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.offer_answer import origin_violations, streams_of
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from tests.support.sizes import IS_FULL_SIZE
 from workers.settings.storage import DialogSettings
+from workers.testing.tables import without_descriptor
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("rtpengine"), reason="needs rtpengine"),
@@ -64,6 +69,12 @@ def finish(office, call):
     return {"media": {}} | orjson.loads(format_cdr(*office.ended_calls.values(), ()))
 
 
+def assert_later_version(sdp, earlier_sdp):
+    after, before = (each.splitlines()[1].split() for each in (sdp, earlier_sdp))
+    assert int(after.pop(2)) > int(before.pop(2))
+    assert after == before
+
+
 def count_invites(*calls):
     return sum(item.is_request and item.method == "INVITE" for call in calls for item in call.sip.received)
 
@@ -80,6 +91,39 @@ def test_move_costs_two_reinvites_and_is_marked(office, reason):
     assert (move["seconds"] == 0) == (reason == "command")
     (ended,) = office.ended_calls.values()
     assert f"media moved to {move['to']}".encode() in build_call_history_entry(ended.record()).details
+
+
+@pytest.mark.parametrize("reason", ["restart", "crash"])
+@pytest.mark.parametrize("absence_s", [4, 9])
+@each_party
+def test_move_continues_as_soon_as_a_phone_has_reconnected(office, reason, absence_s, party):
+    """The phone's Contact looks reachable, but rejects connections."""
+    phones, flows = [office.phone(user, "rtp") for user in ("alice", "bob")], without_descriptor(FlowTable.create(0, 7))
+    flows.reset()
+    office.world.worker.open_connection_tables = FlowTables([flows])
+    phone, contact = phones[party], phones[party].at
+    registration = ScriptedPhone("tcp", contact, phone.user)
+    phone.send(registration.register("0"))
+    phone.contact = registration.contact = registration.contact + ";transport=tcp"
+
+    def reconnect(slot):
+        source = parse_address(contact.host, 40_000 + slot)
+        flow = flows.add_connection(slot, FIRST_STREAM_LISTENER_ID + 1, TCP, False, 0, source.sockaddr)
+        phone.at = address_with_transport(source, TCP, flow)
+        phone.send(registration.register())
+
+    reconnect(1)
+    calls = phones[0].dial("bob"), phones[1].call
+    flows.mark_connection_closed(1)
+    office.world.unreachable_addresses.add(address_with_transport(contact, TCP, 0))
+    office.expected_warnings.add("cannot move media")
+    office.start_move(reason), office.wait(absence_s)
+    assert sum(event[1] == "cannot move media" for event in office.world.log.events) == absence_s.bit_length()
+    phone.checker.checks_origin = False  # each undelivered offer has used up a version
+    before = calls[party].remote
+    reconnect(2), office.run(0.2), office.run(0.1)
+    office.assert_connected(*calls)
+    assert_later_version(calls[party].remote, before)
 
 
 def send_rtp(call):
@@ -138,12 +182,10 @@ def test_call_moves_although_its_sdp_answer_was_not_replicated(office, reason, k
     offerer, answerer = calls if has_offer else calls[::-1]
     answerer.version -= 1  # like a phone that repeats an unchanged SDP
     offerer.endpoint.checker.checks_origin = False  # no node knows the last version, so the next may skip one
-    before = offerer.remote.splitlines()[1].split()
+    before = offerer.remote
     office.start_move(reason), office.wait(2)
     office.assert_connected(*calls)
-    after = offerer.remote.splitlines()[1].split()
-    assert int(after.pop(2)) > int(before.pop(2))
-    assert after == before
+    assert_later_version(offerer.remote, before)
     (move,) = finish(office, calls[0])["media"]["moves"]
     assert move["seconds"] < 1.5
 
