@@ -195,6 +195,10 @@ class Fork(ResponseContext):
         branch.status = branch.failure_status = status
         self._count_branch_ended()
 
+    def restore_timed_out_branch(self, branch: Branch, now: float) -> None:
+        """Cancel a branch again that another worker has given up, but whose callee may still be ringing."""
+        self._expire_branch(branch, now)
+
     def count_earlier_branches_to_target(self, branch: Branch) -> int:
         """Return how many earlier branches of this fork went to the same target as `branch`.
 

@@ -213,7 +213,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         )
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
-        """Add a stored branch to the fork, as failed or as waiting for responses."""
+        """Add a stored branch to the fork, as failed, as timed out or as waiting for responses."""
         forwarding = fork.forwarding
         tried = forwarding.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
@@ -226,11 +226,14 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         protected = fork.worker.features[GatewayAndTrustedAddresses]
         branch.is_gateway = leads_to_gateway(protected, fork.forwarding, branch.target, branch.destination)
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
-        if stored_branch.failure_status:
+        if stored_branch.failure_status and not (stored_branch.needs_cancel and is_reachable(fork.worker, target)):
             _restore_branch_failure(fork, branch, stored_branch)
             return
         branch.callback_instead_of_resending = partial(self._restore_transaction, fork)
-        fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
+        if stored_branch.needs_cancel:
+            fork.restore_timed_out_branch(branch, fork.worker.now)
+        else:
+            fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
         """Create the client transaction of a restored pending branch, and retransmit its INVITE.

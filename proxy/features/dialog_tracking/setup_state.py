@@ -13,17 +13,22 @@ are little-endian, and a string is a u16 length and its bytes. Later versions ma
            14 u32 methods of the contact             18 u64 sent at ms   26 u64 deadline ms
            34 strings: Via branch, destination, Request-URI, received address, Path, our name, AoR,
               gateway name, failure response
+              u8 1, only if the branch has timed out and still awaits its final response
 
 When the INVITE fails, the record gets another field, with two strings: the caller's address and the
-final response (rule R27).
+final response (rule R27). Three more follow for each CANCEL of such a branch: our socket, the callee's
+address and the request.
 """
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
+from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.context import WorkerContext
 from proxy.core.failed_attempts import stage_failed_attempts
 from proxy.core.fork import Fork
@@ -70,6 +75,7 @@ class StoredBranch:
         self.target: Target = _target_from_stored_strings(texts[2:7], get_u32(block, 14))
         self.gateway = texts[7]  # empty if the target is not a gateway
         self.failure_response = texts[8]
+        self.needs_cancel = block.startswith(b"\1", _ENCODED_BRANCH_FIXED_PART_BYTES + _encoded_size(texts))
 
 
 class CallSetupState:
@@ -175,6 +181,9 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
     ):
         p = _encode_buffer
         text = p[: _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)]
+        for branch in fork.branches:
+            if _needs_cancel(branch) and len(text) < _MAX_FINAL_RESPONSE_BYTES:
+                text += _encode_cancel(fork, branch)
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
     stage_failed_attempts(dialog, fork.forwarding, fork.branches, fork.final_status)
     dialog.on_failure(fork.final_status)
@@ -193,6 +202,18 @@ def read_stored_failure_response(call: DialogView) -> tuple[bytes, Address] | No
         return response, address_from_sockaddr(sockaddr)
     except ValueError:
         return None
+
+
+def read_stored_cancels(call: DialogView) -> list[tuple[bytes, Address, bytes]]:
+    """Return the CANCELs that were pending when a call failed, each with its destination and our socket."""
+    encoded, cancels = call.get_optional_field(_FINAL_RESPONSE_EXTENSION_NAME), []
+    with suppress(ValueError):
+        offset = _encoded_size(_read_strings(encoded, 0, 2))
+        while offset < len(encoded):
+            socket, sockaddr, cancel = texts = _read_strings(encoded, offset, 3)
+            cancels.append((cancel, address_from_sockaddr(sockaddr), socket))
+            offset += _encoded_size(texts)
+    return cancels
 
 
 def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
@@ -300,8 +321,25 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     # branches.
     fits = offset + len(branch.failure_response) < _MAX_SETUP_STATE_BYTES // 2
     offset = _put_string(buffer, offset, branch.failure_response if fits else EMPTY_BYTES)
+    if _needs_cancel(branch):
+        buffer[offset] = 1
+        offset += 1
     put_u16(buffer, start, offset - start)
     return offset
+
+
+def _needs_cancel(branch: Branch) -> bool:
+    return branch.is_timed_out and branch.state != FINAL_RESPONSE_RECEIVED
+
+
+def _encode_cancel(fork: Fork, branch: Branch) -> bytes:
+    """Encode the CANCEL that has been queued for a branch; empty if there is none, or it is too large."""
+    cancel = fork.worker.transaction_layer.find_client_transaction(branch.via_branch, "CANCEL")
+    if cancel is None or not 0 < len(cancel.datagram) <= _MAX_FINAL_RESPONSE_BYTES:
+        return EMPTY_BYTES
+    socket = fork.worker.server_identity.listeners[cancel.listener].hostport_with_uri_params
+    texts = socket, cancel.address.sockaddr, cancel.datagram
+    return b"".join([len(text).to_bytes(2, "little") + text for text in texts])
 
 
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
@@ -354,6 +392,10 @@ def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
         texts.append(block[offset + 2 : offset + 2 + get_u16(block, offset)])
         offset += 2 + get_u16(block, offset)
     return texts
+
+
+def _encoded_size(texts: list[bytes]) -> int:
+    return sum(map(len, texts)) + 2 * len(texts)
 
 
 def _target_from_stored_strings(strings: list[bytes], methods: int) -> Target:

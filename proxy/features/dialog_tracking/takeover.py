@@ -43,8 +43,8 @@ from proxy.dialog.inactive_records import iter_inactive_records
 from proxy.dialog.outage import Outage
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState
-from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.failed_calls import iter_recent_failures, resend_last_messages
 from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
 from proxy.features.dialog_tracking.lost_ringing import RingingRecovery
 from proxy.features.dialog_tracking.ownership import OwnershipRule, find_ownership_rule
@@ -57,7 +57,6 @@ from proxy.features.dialog_tracking.ring_timeout import (
 from proxy.features.dialog_tracking.setup_state import (
     CallSetupState,
     load_pending_invite_state,
-    read_stored_failure_response,
     take_call_setup_ownership,
 )
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
@@ -68,7 +67,6 @@ from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
 
 STATE_EARLY: Final = int(DialogState.EARLY)
-STATE_DELETED: Final = int(DialogState.DELETED)
 # this long after the ring timeout, the caller is assumed to have given up
 _MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
 # limit for a call that makes no progress, whose replay may be what crashes the workers
@@ -249,6 +247,7 @@ class CallSetupFailover:
         now = self.worker.now
         if now >= self.next_dialog_scan_at:
             self.next_dialog_scan_at = inf
+            self.resend_final_responses(of_peers=True)
             self._resume_calls(self._keys_of_unanswered_calls())
         for key, deadline_ms in list(self.ring_deadline_by_adopted_call.items()):
             if deadline_ms <= self.worker.wall_ms:
@@ -308,32 +307,12 @@ class CallSetupFailover:
             self.next_dialog_scan_at = self.worker.now + _DIALOG_SCAN_DELAY_AFTER_FAILOVER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
-    def resend_final_responses(self) -> None:
-        """Send the final responses of recently failed calls again, because this worker's
-        predecessor may have crashed before sending them (rule R27 in ARCHITECTURE.md).
-
-        To a caller that already has the response, it is a retransmission (RFC 3261 §17.1.1.2).
-        """
-        layer, identity = self.worker.transaction_layer, self.worker.server_identity
-        rows = iter_inactive_records(self.dialog_store.table)
-        for call in (DialogView(*row) for row in rows if read_state(row[1]) == STATE_DELETED):
-            if self._is_own_recent_failure(call) and (stored := read_stored_failure_response(call)):
-                socket = call.caller.socket
-                if socket in identity.listener_by_socket:
-                    layer.send_stateless(*stored, identity.listener_by_socket[socket])
-
-    def _is_own_recent_failure(self, call: DialogView) -> bool:
-        """Return True if an ended call failed on this node less than timer H ago, and belongs to this worker."""
-        worker, cluster, node = self.worker, self.dialog_store.cluster, self.own_node_and_pid[0]
-        if (
-            call.answered_ms
-            or call.owner_node != node
-            or worker.wall_ms - call.ended_ms > worker.transaction_layer.transaction_timeout_s * 1_000
-            or not self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id))
-        ):
-            return False
-        tag = call.sharing_tag
-        return cluster is None or cluster.is_this_node_responsible_for_record(tag, node)
+    def resend_final_responses(self, of_peers: bool = False) -> None:
+        """Repeat the last messages of the calls that have just failed on this node, or with `of_peers` on another."""
+        for call in iter_recent_failures(self.worker, self.dialog_store):
+            is_of_peer = call.owner_node != self.own_node_and_pid[0]
+            if is_of_peer == of_peers and self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id)):
+                resend_last_messages(self.worker, call, is_of_peer)
 
     def _is_awaiting_peer_resync(self) -> bool:
         """Return True while this node waits for its peer's changes after a long outage.

@@ -70,6 +70,11 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
+    result = simulate(*sized(["--faults=active-private"], full=[]), module="lost_cancel")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_call_whose_invite_both_nodes_have_forwarded_gets_audio_and_later_calls_are_left_alone(simulate):
     result = simulate(module="lost_setup")
     assert result.returncode == 0, result.stdout + result.stderr

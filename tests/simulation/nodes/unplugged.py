@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -16,27 +17,29 @@ FAULT_AFTER_S: Final = 6.0
 
 
 class UnpluggedSimulation(Simulation):
-    """A run whose subclass schedules the calls, `FAULT_AFTER_S` before the fault."""
+    """A run whose subclass schedules the calls, `fault_after_s` before the fault."""
+
+    fault_after_s = FAULT_AFTER_S
 
     def _plan_calls(self) -> None:
         raise NotImplementedError
 
     def _run_fault(self, name: str) -> None:
         self._plan_calls()
-        self._wait(FAULT_AFTER_S)
+        self._wait(self.fault_after_s)
         self.network.trace(f"* fault: {name}")
         for seconds in self._start_fault(name):
             self._wait(seconds)
 
 
 def run_unplugged(
-    kind: type[UnpluggedSimulation], seed_count: int, is_tracing: bool
+    kind: type[UnpluggedSimulation], seed_count: int, is_tracing: bool, faults: Sequence[str] = ("active-unplugged",)
 ) -> Iterator[tuple[Simulation, list[audit.Violation]]]:
-    """Run each seed, print the ledger's violations, and yield them with the simulation."""
+    """Run each seed with each link fault, print the ledger's violations, and yield them with the simulation."""
     machine = Machine()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as home, machine.installed(2_048):
-        for seed in range(seed_count):
-            scenario = Scenario(seed, ("active-unplugged",), False, 2, router_probes=("TCP",), has_audio=True)
+        for fault, seed in product(faults, range(seed_count)):
+            scenario = Scenario(seed, (fault,), False, 2, router_probes=("TCP",), has_audio=True)
             simulation = kind(scenario, machine, Path(home), is_tracing)
             violations = simulation.run().violations
             for violation in violations:

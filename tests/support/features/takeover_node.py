@@ -34,6 +34,8 @@ async def call(request):
             await request.relay_to("voicemail")
     elif request.uri.user == "strict" and not request.lookup():
         request.reply(404)
+    elif "X-Direct" in request.headers:
+        await request.relay(request.lookup(), timeout=20)
     elif not (await request.follow_redirect(await request.relay(request.lookup(), timeout=20))).ok:
         await request.relay_to("voicemail")
 """

@@ -120,6 +120,43 @@ def test_ring_timeout_keeps_its_deadline(node: Node) -> None:
     assert summary(node.advance(0.2)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 
 
+@pytest.mark.parametrize("headers", [{}, {"Auth": "1"}, {"Hide": "1"}])
+@pytest.mark.parametrize("crashes", [1, 2])
+def test_cancel_of_a_ring_timeout_is_repeated_until_its_487(node: Node, headers: dict, crashes: int) -> None:
+    invite = node.ring("bob", **headers)
+    cancel, voicemail = node.advance(20.1)
+    for _ in range(crashes):
+        assert [each.data for each in requests(node.crash(), "CANCEL")] == [cancel.data]
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}"]
+    assert summary(node.crash()) == [f"INVITE {VOICEMAIL}"]
+    assert summary(node.answer(voicemail, 200)) == ["200"]
+
+
+def test_gateway_that_has_timed_out_gets_cancel_and_ack_after_a_takeover(node: Node) -> None:
+    north = south = node.dial("+4930")
+    while south.to == north.to:
+        south = [north, *requests(node.advance(0.5))][-1]
+    assert summary(node.crash()) == [f"CANCEL {NORTH}", f"INVITE {SOUTH}"]
+    assert summary(node.answer(north, 503) + node.advance(0)) == [f"ACK {NORTH}"]
+    assert summary(node.answer(south, 200)) == ["200"]
+    assert [calls_on(node, name) for name in ("north", "south")] == [0, 1]
+
+
+@pytest.mark.parametrize("headers", [{}, {"Hide": "1"}])
+@pytest.mark.parametrize("successor", ["worker", "node", "standby"])
+def test_ring_timeout_that_ended_the_call_is_repeated(node: Node, headers: dict, successor: str) -> None:
+    node.ring("bob", Direct="1", **headers)
+    sent = node.advance(20.1)
+    assert summary(sent) == [f"CANCEL {BOB}", "408"]
+    node.crash(resumes=False)
+    if successor != "worker":
+        node.takeover.own_node_and_pid = (2, 999)
+    node.takeover.resend_final_responses()
+    resent = node.set_active(successor != "standby") + node.advance(1.4) + node.tick()
+    expected = [] if successor == "standby" else sent
+    assert {(each.data, each.to) for each in resent} == {(each.data, each.to) for each in expected}
+
+
 def test_phone_that_has_declined_does_not_ring_again(node: Node) -> None:
     node.register("sip:bob@example.com", "sip:bob@192.0.2.3")
     node.register("sip:bob@example.com", "sip:bob@192.0.2.4", q="0.1")

@@ -1,0 +1,52 @@
+"""Fails a link at each moment around a ring timeout or a caller's CANCEL. No callee may be left ringing.
+
+PYTHONHASHSEED=0 python -m tests.simulation.nodes.lost_cancel [--seeds 3] [--step 0.1] [--faults active-mute] [--trace]
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from itertools import product
+from typing import Final
+
+from tests.simulation.nodes.link_faults import LINK_FAULTS
+from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_unplugged
+
+_RING_S: Final = {"unanswered": 25.0, "cancelled": 2.0, "outgoing cancelled": 2.0}
+_FIRST_OFFSET_S, _LAST_OFFSET_S = -0.6, 2.4
+_FAULTS: Final = [name for name, fault in LINK_FAULTS.items() if not (fault.is_outage or fault.needs_witness)]
+
+
+class LostCancelSimulation(UnpluggedSimulation):
+    """A run with one call for each way to stop ringing, and each offset of that from the fault."""
+
+    fault_after_s = 27.0
+    step_s = 0.25
+
+    def _plan_calls(self) -> None:
+        for kind, index in product(_RING_S, range(int((_LAST_OFFSET_S - _FIRST_OFFSET_S) / self.step_s))):
+            delay_s = self.fault_after_s + _FIRST_OFFSET_S + index * self.step_s - _RING_S[kind]
+            self.network.scheduler.call_later(delay_s, self._dial, kind)
+
+    def _dial(self, kind: str) -> None:
+        self.network.traffic.start_call([kind]).ring_s = _RING_S[kind]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--step", type=float, default=LostCancelSimulation.step_s, help="seconds between two moments")
+    parser.add_argument("--faults", nargs="+", choices=_FAULTS, default=_FAULTS)
+    parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
+    options, calls, problems = parser.parse_args(), 0, 0
+    LostCancelSimulation.step_s = options.step
+    for simulation, violations in run_unplugged(LostCancelSimulation, options.seeds, options.trace, options.faults):
+        calls, problems = calls + len(simulation.calls), problems + len(violations)
+    print(json.dumps({"calls": calls, "problems": problems}))
+    return int(bool(problems))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
