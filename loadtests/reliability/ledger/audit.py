@@ -146,7 +146,7 @@ def _find_call_violations(call: Call) -> Iterator[str]:
     if call.problems or (call.call_before_transfer is not None and call.call_before_transfer.problems):
         return
     kind, answered = CALL_SCENARIOS[call.scenario_name], call.answered_legs
-    expected = 200 if kind.roles_allowed_to_answer else kind.callee_response_status or 487
+    expected = 200 if kind.roles_allowed_to_answer else kind.callee_response_status or kind.unanswered_status
     if call.caller is not None and call.caller.invite_final_status != expected:
         yield f"failed: the caller got {call.caller.invite_final_status} instead of {expected}"
     elif len(answered) != bool(kind.roles_allowed_to_answer):

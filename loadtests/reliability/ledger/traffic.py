@@ -39,6 +39,7 @@ class CallScenario(NamedTuple):
     callee_response_status: int  # how the phone or the carrier responds
     roles_allowed_to_answer: tuple[str, ...]  # the roles that may answer; empty if the call fails
     is_from_carrier: bool = False  # the caller is a carrier
+    unanswered_status: int = 487  # what the caller gets if the callee lets it ring
 
 
 CARRIERS: Final = ("north", "south")
@@ -58,6 +59,7 @@ CALL_SCENARIOS: Final = {
     "dead": CallScenario(1, SUBSCRIBER_PREFIX, 200, ("phone",)),
     "transfer to phone": CallScenario(0, SUBSCRIBER_PREFIX, 200, ("phone",)),
     "transfer to carrier": CallScenario(0, LANDLINE_PREFIX, 200, CARRIERS),
+    "rung out": CallScenario(0, SUBSCRIBER_PREFIX, _NO_FINAL_RESPONSE, (), unanswered_status=408),  # without voicemail
 }
 
 

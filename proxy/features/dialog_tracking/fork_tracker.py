@@ -22,6 +22,7 @@ from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
     FLAG_HAS_BRIDGE_STATE,
     FLAG_HAS_SESSION_TIMER,
+    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAG_USES_MEDIA_RELAY,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
@@ -56,6 +57,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
 )
 from proxy.features.dialog_tracking.identity import store_callee_privacy
 from proxy.features.dialog_tracking.moved_callers import RingingCallers
+from proxy.features.dialog_tracking.ring_timeout import confirm_ended_call
 from proxy.features.dialog_tracking.setup_state import (
     end_dialog_with_final_response,
     remove_pending_invite_on_next_write,
@@ -271,6 +273,8 @@ class ForkTracker(ForkObserver):
                 remove_pending_invite_on_next_write(dialog)
             self._follow_caller(fork, dialog)
             end_dialog_with_final_response(dialog, fork)
+            if dialog.has_flag(FLAG_TIMED_OUT_WHILE_NODE_ISOLATED):
+                confirm_ended_call(dialog, fork)
             self._expect_late_answers(fork, dialog)
         elif forwarding.message.method == "BYE" and best_branch is not None:
             if best_branch.response is None and best_branch.status == STATUS_FLOW_FAILED:

@@ -16,6 +16,7 @@ from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.fork import Fork
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
@@ -90,6 +91,31 @@ class RingTimeoutVerifier(TimerOwner):
     def _has_responded_to_cancel(self, branch: Branch) -> bool:
         cancel = self.fork.worker.transaction_layer.find_client_transaction(branch.via_branch, "CANCEL")
         return cancel is None or cancel.state >= TransactionState.COMPLETED
+
+
+def confirm_ended_call(dialog: Dialog, fork: Fork) -> None:
+    """Record that this node was not isolated when a call rang out, if a callee has responded to the CANCEL with 487.
+
+    A node assumes that it is isolated for a second or two after it has lost its peer. Without this correction, the
+    peer's outdated copy would revive the call (rule R24).
+    """
+    if any(
+        branch.forwarding_attempt_number == fork.forwarding_attempt_number and _has_confirmed_timeout(branch)
+        for branch in fork.branches
+    ):
+        dialog.update_or_retry(_clear_isolation_flag)
+
+
+def _has_confirmed_timeout(branch: Branch) -> bool:
+    client, has_rung_out = branch.client_transaction, branch.failure_status == 408 and branch.has_provisional_response
+    return (
+        has_rung_out and not branch.is_timed_out and client is not None and client.state >= TransactionState.COMPLETED
+    )
+
+
+def _clear_isolation_flag(dialog: Dialog) -> bool:
+    dialog.flags &= ~FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
+    return True
 
 
 def on_487_without_caller_cancel(fork: Fork, branch: Branch, is_peer_unreachable: bool) -> bool:

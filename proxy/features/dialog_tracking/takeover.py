@@ -309,10 +309,12 @@ class CallSetupFailover:
 
     def resend_final_responses(self, of_peers: bool = False) -> None:
         """Repeat the last messages of the calls that have just failed on this node, or with `of_peers` on another."""
+        node = self.own_node_and_pid[0]
         for call in iter_recent_failures(self.worker, self.dialog_store):
-            is_of_peer = call.owner_node != self.own_node_and_pid[0]
-            if is_of_peer == of_peers and self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id)):
-                resend_last_messages(self.worker, call, is_of_peer)
+            # This node becomes the owner of a peer's call when it releases the media session.
+            is_due = {call.node, call.owner_node} != {node} if of_peers else call.owner_node == node
+            if is_due and self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id)):
+                resend_last_messages(self.worker, call, of_peers)
 
     def _is_awaiting_peer_resync(self) -> bool:
         """Return True while this node waits for its peer's changes after a long outage.

@@ -11,10 +11,11 @@ import sys
 from itertools import product
 from typing import Final
 
+from loadtests.reliability.ledger.setup import replace_patterns
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_unplugged
 
-_RING_S: Final = {"unanswered": 25.0, "cancelled": 2.0, "outgoing cancelled": 2.0}
+_RING_TIMEOUT_S: Final = 25.0
 _FIRST_OFFSET_S, _LAST_OFFSET_S = -0.6, 2.4
 _FAULTS: Final = [name for name, fault in LINK_FAULTS.items() if not (fault.is_outage or fault.needs_witness)]
 
@@ -24,14 +25,27 @@ class LostCancelSimulation(UnpluggedSimulation):
 
     fault_after_s = 27.0
     step_s = 0.25
+    kinds = (("unanswered", _RING_TIMEOUT_S), ("cancelled", 2.0), ("outgoing cancelled", 2.0))
 
     def _plan_calls(self) -> None:
-        for kind, index in product(_RING_S, range(int((_LAST_OFFSET_S - _FIRST_OFFSET_S) / self.step_s))):
-            delay_s = self.fault_after_s + _FIRST_OFFSET_S + index * self.step_s - _RING_S[kind]
-            self.network.scheduler.call_later(delay_s, self._dial, kind)
+        for (kind, ring_s), index in product(self.kinds, range(int((_LAST_OFFSET_S - _FIRST_OFFSET_S) / self.step_s))):
+            delay_s = self.fault_after_s + _FIRST_OFFSET_S + index * self.step_s - ring_s
+            self.network.scheduler.call_later(delay_s, self._dial, kind, ring_s)
 
-    def _dial(self, kind: str) -> None:
-        self.network.traffic.start_call([kind]).ring_s = _RING_S[kind]
+    def _dial(self, kind: str, ring_s: float) -> None:
+        self.network.traffic.start_call([kind]).ring_s = ring_s
+
+
+class NoVoicemailSimulation(LostCancelSimulation):
+    """A run in which the ring timeout ends the call."""
+
+    kinds = (("rung out", _RING_TIMEOUT_S),)
+
+    def _build_policy(self) -> str:
+        return replace_patterns(super()._build_policy(), (r'await request.relay_to\("voicemail"\)', "pass"))
+
+    def _dial(self, kind: str, ring_s: float) -> None:
+        self.network.traffic.start_call(["unanswered"]).scenario_name = kind
 
 
 def main() -> int:
@@ -42,8 +56,9 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
     options, calls, problems = parser.parse_args(), 0, 0
     LostCancelSimulation.step_s = options.step
-    for simulation, violations in run_unplugged(LostCancelSimulation, options.seeds, options.trace, options.faults):
-        calls, problems = calls + len(simulation.calls), problems + len(violations)
+    for kind in (LostCancelSimulation, NoVoicemailSimulation):
+        for simulation, violations in run_unplugged(kind, options.seeds, options.trace, options.faults):
+            calls, problems = calls + len(simulation.calls), problems + len(violations)
     print(json.dumps({"calls": calls, "problems": problems}))
     return int(bool(problems))
 

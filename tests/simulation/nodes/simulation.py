@@ -84,7 +84,7 @@ class Simulation:
         machine.reset(scenario.seed)
         self.scenario, self._machine = scenario, machine
         self.network = network = Network(machine, scenario.seed, is_tracing, scenario.has_audio)
-        network.router_probes, policy = scenario.router_probes, setup.build_policy()
+        network.router_probes, policy = scenario.router_probes, self._build_policy()
         policy = setup.add_anchoring(policy) if scenario.has_audio else policy
         if scenario.habits:
             network.traffic.habits = islice(cycle(scenario.habits), scenario.seed % len(scenario.habits), None)
@@ -101,6 +101,9 @@ class Simulation:
             network.add_node(SimulatedNode(number, home, network, settings, node_policy))
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
+
+    def _build_policy(self) -> str:
+        return setup.build_policy()
 
     def run(self) -> audit.AuditResult:
         """Run the scenario, and audit the calls and the nodes."""

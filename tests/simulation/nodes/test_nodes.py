@@ -71,7 +71,7 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
 
 
 def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
-    result = simulate(*sized(["--faults=active-private"], full=[]), module="lost_cancel")
+    result = simulate(*sized(["--faults", "active-private", "active-unplugged"], full=[]), module="lost_cancel")
     assert result.returncode == 0, result.stdout + result.stderr
 
 

@@ -9,6 +9,7 @@ from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.deferred_messages import MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.layout import FLAG_ANSWER_INFERRED_FROM_BYE
+from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
@@ -113,6 +114,17 @@ def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) ->
     assert node.tick() + node.advance(3) + node.tick() == []
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert f"INVITE {SOUTH}" in summary(node.tick() + node.advance(5))
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_ring_timeout_yields_to_the_peers_copy_unless_the_phone_has_confirmed_it(node: Node, is_confirmed) -> None:
+    if not is_confirmed:  # only a call without a sharing tag times out regardless
+        node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True)
+    invite, ringing = node.ring("bob", Direct="1"), node.dialog.encoded_record
+    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    sent = node.advance(20.2) + (node.answer(invite, 487) if is_confirmed else [])
+    assert summary(responses(sent)) == ["408"]
+    assert compare_dialog_copies_by_reliability(node.dialog.encoded_record, ringing) == (0 if is_confirmed else -1)
 
 
 def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None:
