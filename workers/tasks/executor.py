@@ -24,6 +24,7 @@ _MAX_TIMEOUTS_IN_A_ROW: Final = 20
 _MAX_TIME_WITH_ONLY_TIMEOUTS_S: Final = 10.0
 # A call needs several iterations of the loop. Without a limit, overload would stretch those until every call times out.
 _MAX_STARTS_PER_ITERATION: Final = 8
+_SLOW_ITERATION_S: Final = 0.005  # after a longer one, only one call starts
 
 _CallKey = tuple[TaskChannel, int]
 _Running = tuple[float, "asyncio.Task[None] | Future[None]"]  # with its deadline
@@ -79,9 +80,10 @@ class TaskExecutor:
         if not self._is_start_scheduled:
             self._start_batch()
 
-    def _start_batch(self) -> None:
+    def _start_batch(self, scheduled_at: float = inf) -> None:
         now = self._loop.time()
-        for _ in range(_MAX_STARTS_PER_ITERATION):
+        is_loop_busy = self._is_async and now - scheduled_at > _SLOW_ITERATION_S
+        for _ in range(1 if is_loop_busy else _MAX_STARTS_PER_ITERATION):
             if not self._can_start_call():
                 break
             deadline, (key, data) = self._backlog.pop_next(now)
@@ -100,7 +102,7 @@ class TaskExecutor:
     def _schedule_start(self) -> None:
         if not self._is_start_scheduled and self._can_start_call():
             self._is_start_scheduled = True
-            self._loop.call_soon(self._start_batch)
+            self._loop.call_soon(self._start_batch, self._loop.time())
 
     def _send_timeout(self, key: _CallKey) -> None:
         self._send(key[0], [(key[1], *self._timeout)])

@@ -14,7 +14,7 @@ from workers.settings.routing import TaskSettings
 from workers.tasks.executor import TaskExecutor
 from workers.testing.fake_worker import RecordingLog
 
-TIMEOUT_S, CAPACITY, STEPS = 1.0, 200, 8
+TIMEOUT_S, CAPACITY, STEPS = 1.0, 200, 30  # a new connection takes about that many iterations
 
 
 class Process:
