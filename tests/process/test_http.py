@@ -490,8 +490,8 @@ def test_metrics_show_cluster_peer_state(make_server):
     one = MetricsClient(lambda text: pair.node(1, pair.url(2), f"insecure = true\n{text}"))
     _, other = start_both(one.server, pair.node(2, pair.url(1)))
     wait_for(lambda: one.get()['sipherd_peer_up{cluster="1",node="2"}'] == 1)
+    wait_for(lambda: one.get()['sipherd_cluster_synced{cluster="1"}'] == 1)
     values = one.get()
-    assert values['sipherd_cluster_synced{cluster="1"}'] == 1
     assert values['sipherd_peer_lag_seconds{cluster="1",node="2"}'] >= 0
     assert values["sipherd_clusterer_clusterer_nodes_up"] == 1
     assert other.stop() == 0
