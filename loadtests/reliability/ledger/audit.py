@@ -14,7 +14,7 @@ from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 
-_RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
+RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
 _MAX_FAILOVER_DELAY_S: Final = 10.0
 _CDR_DURATION_TOLERANCE_S: Final = 1.0
@@ -186,7 +186,7 @@ def _find_ringing_violations(call: Call) -> Iterator[str]:
             yield f"left ringing: {leg.agent.role}"
     if call.scenario_name == "unanswered" and len(call.callees) > 1:
         ringing_s = call.callees[-1].started_at - call.callees[0].started_at
-        if not _RING_TIMEOUT_S - _MAX_FAILOVER_DELAY_S <= ringing_s <= _RING_TIMEOUT_S + _MAX_FAILOVER_DELAY_S / 2:
+        if not RING_TIMEOUT_S - _MAX_FAILOVER_DELAY_S <= ringing_s <= RING_TIMEOUT_S + _MAX_FAILOVER_DELAY_S / 2:
             yield f"ring timeout wrong: voicemail was called after {ringing_s:.0f} s"
 
 

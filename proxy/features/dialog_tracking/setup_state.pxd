@@ -23,7 +23,7 @@ cpdef store_pending_invite_state(Dialog dialog, Fork fork, unsigned int worker_p
 @cython.locals(branch=Branch)
 cdef _store_remote_phones(Dialog dialog, Fork fork)
 cpdef remove_pending_invite_on_next_write(Dialog dialog)
-@cython.locals(server=Transaction, p="unsigned char *", text=bytes, branch=Branch)
+@cython.locals(server=Transaction, p="unsigned char *", offset=Py_ssize_t, text=bytes, branch=Branch)
 cpdef end_dialog_with_final_response(Dialog dialog, Fork fork)
 cpdef restore_target_uri_and_path(Target target, Target stored_target)
 @cython.locals(
@@ -34,6 +34,7 @@ cdef bytes _encode_setup_state(ServerRequest request, Fork fork, unsigned int pi
 cdef Py_ssize_t _put_branch(
     unsigned char *buffer, Py_ssize_t start, Branch branch, bytes gateway) except -1
 cdef bint _needs_cancel(Branch branch) except -1
+cdef Py_ssize_t _put_cancel(unsigned char *buffer, Py_ssize_t offset, Fork fork, Branch branch) except -1
 @cython.locals(size=Py_ssize_t)
 cdef Py_ssize_t _put_string(unsigned char *buffer, Py_ssize_t offset, bytes text) except -1
 @cython.locals(tried=tuple)

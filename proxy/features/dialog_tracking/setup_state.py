@@ -16,7 +16,7 @@ are little-endian, and a string is a u16 length and its bytes. Later versions ma
               u8 1, only if the branch has timed out and still awaits its final response
 
 When the INVITE fails, the record gets another field, with two strings: the caller's address and the
-final response (rule R27). Three more follow for each CANCEL of such a branch: our socket, the callee's
+final response (rule R27). Three more follow for each CANCEL of a timed-out branch: our socket, the callee's
 address and the request.
 """
 
@@ -180,10 +180,11 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
         and not server.datagram.startswith(b"SIP/2.0 1")  # the policy has dropped the request
     ):
         p = _encode_buffer
-        text = p[: _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)]
+        offset = _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)
         for branch in fork.branches:
-            if _needs_cancel(branch) and len(text) < _MAX_FINAL_RESPONSE_BYTES:
-                text += _encode_cancel(fork, branch)
+            if _needs_cancel(branch) and offset < _MAX_FINAL_RESPONSE_BYTES:
+                offset = _put_cancel(p, offset, fork, branch)
+        text = p[:offset]
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
     stage_failed_attempts(dialog, fork.forwarding, fork.branches, fork.final_status)
     dialog.on_failure(fork.final_status)
@@ -332,14 +333,15 @@ def _needs_cancel(branch: Branch) -> bool:
     return branch.is_timed_out and branch.state != FINAL_RESPONSE_RECEIVED
 
 
-def _encode_cancel(fork: Fork, branch: Branch) -> bytes:
-    """Encode the CANCEL that has been queued for a branch; empty if there is none, or it is too large."""
+def _put_cancel(buffer: bytearray, offset: int, fork: Fork, branch: Branch) -> int:
+    """Write a branch's CANCEL into `buffer`, unless there is none or it is too large; return the offset after it."""
     cancel = fork.worker.transaction_layer.find_client_transaction(branch.via_branch, "CANCEL")
     if cancel is None or not 0 < len(cancel.datagram) <= _MAX_FINAL_RESPONSE_BYTES:
-        return EMPTY_BYTES
+        return offset
     socket = fork.worker.server_identity.listeners[cancel.listener].hostport_with_uri_params
-    texts = socket, cancel.address.sockaddr, cancel.datagram
-    return b"".join([len(text).to_bytes(2, "little") + text for text in texts])
+    for text in (socket, cancel.address.sockaddr, cancel.datagram):
+        offset = _put_string(buffer, offset, text)
+    return offset
 
 
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:

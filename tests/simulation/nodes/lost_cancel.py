@@ -11,11 +11,11 @@ import sys
 from itertools import product
 from typing import Final
 
+from loadtests.reliability.ledger.audit import RING_TIMEOUT_S
 from loadtests.reliability.ledger.setup import replace_patterns
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_unplugged
 
-_RING_TIMEOUT_S: Final = 25.0
 _FIRST_OFFSET_S, _LAST_OFFSET_S = -0.6, 2.4
 _FAULTS: Final = [name for name, fault in LINK_FAULTS.items() if not (fault.is_outage or fault.needs_witness)]
 
@@ -25,7 +25,7 @@ class LostCancelSimulation(UnpluggedSimulation):
 
     fault_after_s = 27.0
     step_s = 0.25
-    kinds = (("unanswered", _RING_TIMEOUT_S), ("cancelled", 2.0), ("outgoing cancelled", 2.0))
+    kinds = (("unanswered", RING_TIMEOUT_S), ("cancelled", 2.0), ("outgoing cancelled", 2.0))
 
     def _plan_calls(self) -> None:
         for (kind, ring_s), index in product(self.kinds, range(int((_LAST_OFFSET_S - _FIRST_OFFSET_S) / self.step_s))):
@@ -39,7 +39,7 @@ class LostCancelSimulation(UnpluggedSimulation):
 class NoVoicemailSimulation(LostCancelSimulation):
     """A run in which the ring timeout ends the call."""
 
-    kinds = (("rung out", _RING_TIMEOUT_S),)
+    kinds = (("rung out", RING_TIMEOUT_S),)
 
     def _build_policy(self) -> str:
         return replace_patterns(super()._build_policy(), (r'await request.relay_to\("voicemail"\)', "pass"))
