@@ -237,6 +237,7 @@ class ClustererProcess:
         self.peer_commands.tick(now)
         self.send_frames()
         self.acked_position.publish()
+        self.publisher_of_dialog_sync_state.tick(now, wall_ms())
         # wake the readers of changes received from peers
         self.process_context.waker_for_table_change_readers.wake_readers()
         is_idle = self.is_idle
@@ -254,7 +255,6 @@ class ClustererProcess:
         self.last_status_report_at, self.next_status_report_at = (now, now + _IDLE_PERIODIC_CHECK_INTERVAL_MS)
         self.replicated_count_at_last_status_report = self.replicated_record_count
         self.node_list_loader.tick(now)
-        self.publisher_of_dialog_sync_state.tick(now, wall_ms())
         self.relay_for_history_events.send_queued_events()
         self.credential_invalidator.retransmit_unacknowledged(now)
         self.cluster_topology.follow_peer_names()
