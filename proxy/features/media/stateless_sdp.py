@@ -9,6 +9,7 @@ from functools import partial
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.unreplicated import has_sdp_of_anchored_call
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
@@ -34,7 +35,7 @@ def rewrite_sdp_for_stateless_forwarding(
     if message.body_start == message.body_end and (message.method == "ACK" or MediaAnchor not in worker.features):
         return False
     dialog = _find_message_dialog(worker, message)
-    if dialog is None and _answers_forgotten_anchored_call(worker, message):
+    if _answers_forgotten_anchored_call(worker, message, dialog):
         inactive = build_hold_sdp(extract_sdp(message), worker.server_identity.advertised_addresses[0])
         callback(copy_message_with_sdp(message, inactive))  # it must not show the callee's address
         return True
@@ -53,12 +54,16 @@ def rewrite_sdp_for_stateless_forwarding(
     return True
 
 
-def _answers_forgotten_anchored_call(worker: WorkerContext, message: Message) -> bool:
-    """Return True for a 2xx of an anchored call without a record. With anycast, that record may be on its way."""
+def _answers_forgotten_anchored_call(worker: WorkerContext, message: Message, dialog: Dialog | None) -> bool:
+    """Return True for a 2xx of an anchored call that has only a tombstone, or no record.
+
+    With anycast, a missing record may be on its way.
+    """
     tracker = worker.dialog_tracker
-    if tracker is None or tracker.store.rules.is_anycast_cluster or not 200 <= message.status < 300:
+    if tracker is None or not 200 <= message.status < 300:
         return False
-    return has_sdp_of_anchored_call(message)
+    is_gone = not tracker.store.rules.is_anycast_cluster if dialog is None else dialog.has_flag(FLAG_CDR_WRITE_STARTED)
+    return is_gone and has_sdp_of_anchored_call(message)
 
 
 def find_call_legs(worker: WorkerContext, dialog: Dialog) -> CallLegs | None:

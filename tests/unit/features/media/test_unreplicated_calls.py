@@ -6,8 +6,9 @@ import pytest
 
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.record import dialog_key
-from proxy.dialog.replica_merge import DialogCodec
+from proxy.dialog.replica_merge import DialogCodec, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
+from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
@@ -67,12 +68,18 @@ def test_sdp_of_an_unknown_call_is_held_back_only_if_it_is_anchored(
 
 
 @pytest.mark.parametrize(("offered_port", "is_anchored"), [(4000, True), (6000, False)])
-def test_late_answer_of_a_forgotten_call_shows_no_address_if_it_was_anchored(tmp_path, offered_port, is_anchored):
+@pytest.mark.parametrize("has_tombstone", [False, True])
+def test_late_answer_of_a_forgotten_call_shows_no_address_if_it_was_anchored(
+    tmp_path, offered_port, is_anchored, has_tombstone
+):
     call = Call(proxy := MediaProxy(tmp_path, policy), sdp(offered_port))
     tracker = join_cluster(proxy)
     call.send_invite()
     dialog = find_dialog(tracker, call)
     tracker.store.remove_record(dialog.key, dialog.cas_token)
+    if has_tombstone:
+        ended = replace(dialog.record(), state=DialogState.DELETED, flags=0)
+        tracker.store.commit_record(dialog.key, 0, bytes(make_dialog_tombstone(encode_dialog_record(ended))))
     join_cluster(proxy), proxy.world.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == (9 if is_anchored else 5000)
     assert (b"10.0.0.1" in call.alice.received[-1].body) != is_anchored
