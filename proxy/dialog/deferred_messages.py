@@ -183,6 +183,14 @@ def apply_deferred_message_to_dialog(store: DialogStore, message: MessageAwaitin
     return is_applied, dialog if was_live and not dialog.is_live else None
 
 
+def apply_deferred_failure(call: Dialog) -> bool:
+    """Apply the failure response that a call's INVITE got before its record arrived. Return False if there is none."""
+    failure = MessageAwaitingDialog(DialogEvent.INVITE_FAILED, call.call_id, call.caller.tag, b"", False, b"", 0, 0)
+    payload = call.store.read_record(failure.dialog_table_key)[0]
+    stored = None if payload is None else decode_deferred_message(failure.dialog_table_key, payload)
+    return stored is not None and apply_deferred_message_to_dialog(call.store, stored)[0]
+
+
 def _store_deferred_message(store: DialogStore, unmatched: MessageAwaitingDialog) -> bool:
     """Store an ACK, BYE or response in the dialog table, so that the node with the call applies it.
     Return False if it cannot be stored now.

@@ -31,6 +31,7 @@ from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_proxy_request
 from proxy.core.request import ServerRequest
 from proxy.dialog.deferred_messages import (
+    apply_deferred_failure,
     apply_deferred_message_to_dialog,
     decode_deferred_message,
     is_deferred_message_record,
@@ -457,8 +458,11 @@ class CallSetupFailover:
     def _take_over_call(self, dialog: Dialog, state: CallSetupState) -> None:
         """Take over an unanswered call by running the policy again for its stored INVITE.
 
-        Nothing happens if this worker already owns the call and has its fork.
+        Nothing happens if this worker already owns the call and has its fork, or if the caller has
+        already got a failure response.
         """
+        if apply_deferred_failure(dialog):
+            return
         invite = parse(state.invite)
         server = self.worker.transaction_layer.get_server_transaction(invite)
         if server is not None:

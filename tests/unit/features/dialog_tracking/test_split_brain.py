@@ -259,6 +259,18 @@ def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, stat
     assert (failure.status, failure.cseq) == (status, first.message.cseq)
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_call_is_not_resumed_if_its_caller_got_a_failure_before_the_record_arrived(node: Node, has_failed) -> None:
+    invite = node.dial("+4930")
+    record = forget_call(node)
+    assert node.answer(invite, 407, headers=challenge()) + node.advance(7.5) == []
+    if has_failed:
+        assert summary(node.answer(invite, 407, headers=challenge())) == ["407"]
+    node.takeover.dialog_store.commit_record(node.key, 0, record)
+    node.takeover.resume_orphaned_calls()
+    assert bool(new_invites(node.advance(1))) == node.dialog.is_live != has_failed
+
+
 @pytest.mark.parametrize(("state", "statuses"), [(PEERS_RESYNC_PENDING, [100]), (PEERS_IN_SYNC, [])])
 def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
     node.world.worker.trying_delay_s = 0.2
