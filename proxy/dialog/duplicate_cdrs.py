@@ -36,7 +36,7 @@ def is_cdr(value: object) -> bool:
 def call_key_of_cdr(cdr: CdrFields) -> str:
     """Return a key that is equal for all CDRs of one call, and for no others.
 
-    Only the last part of the dialog ID (`did`) is used. If two anycast nodes have routed the same
+    Only the last part of the dialog ID (`did`) is used. If two nodes have routed the same
     INVITE, the other parts of their dialog IDs differ.
     """
     number = str(cdr["did"]).rpartition(".")[2]

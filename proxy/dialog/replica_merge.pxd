@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.dialog.outcome_certainty cimport compare_dialog_copies_by_reliability
+from proxy.dialog.outcome_certainty cimport compare_dialog_copies_by_reliability, confidence_that_call_was_answered
 from proxy.dialog.record cimport (
     read_dialog_id,
     end_all_legs,

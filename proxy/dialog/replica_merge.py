@@ -29,8 +29,8 @@ If both records belong to the same INVITE, these rules decide, in order:
    that a transfer has bridged.
 3. Version, owner and bytes decide, as in other tables.
 
-With anycast, two nodes may both have handled one INVITE. Their dialog IDs then have the same number
-and count as one call, and a ringing record wins over a record without any response.
+With anycast or in a split brain, two nodes may both have handled one INVITE. Their dialog IDs then
+have the same number and count as one call, and a ringing record wins over one without any response.
 
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
 the loser's state for that leg. The same holds for a running transfer that only the loser knows.
@@ -98,7 +98,7 @@ from proxy.dialog.layout import (
     STRING_FIELD_COUNT,
     STRING_LENGTHS_OFFSET,
 )
-from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability
+from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability, confidence_that_call_was_answered
 from proxy.dialog.record import (
     copy_with_added_leg,
     end_all_legs,
@@ -185,7 +185,7 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
         local_value = get_u64(local, CREATED_MS_OFFSET)
         if remote_value != local_value:
             if _is_answer_of_same_invite(remote, local) or _is_answer_of_same_invite(local, remote):
-                return get_u64(remote, ANSWERED_MS_OFFSET) > 0
+                return compare_dialog_copies_by_reliability(remote, local) > 0
             return remote_value > local_value
         if did != our_did:
             return did > our_did
@@ -226,21 +226,18 @@ def _is_same_call(remote: bytes, local: bytes) -> bool:
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
-    """Return True if two nodes have each created a dialog record for the same INVITE, and only the
-    record `answered` shows a 2xx.
+    """Return True if two nodes have each created a dialog record for the same INVITE, and the record
+    `answered` has better proof of an answer.
 
     The INVITE is recognised by its Via branch and CSeq. The record `other` must have been created
     no later than a retransmission of that INVITE could arrive.
     """
     p, q = answered, other
-    if (
-        not get_u64(p, ANSWERED_MS_OFFSET)
-        or get_u64(q, ANSWERED_MS_OFFSET)
-        or not get_u32(p, INVITE_BRANCH_HASH_OFFSET)
-    ):
+    if confidence_that_call_was_answered(answered) <= confidence_that_call_was_answered(other):
         return False
     return (
-        get_u16(p, DIALOG_ID_NODE_OFFSET) != get_u16(q, DIALOG_ID_NODE_OFFSET)
+        get_u32(p, INVITE_BRANCH_HASH_OFFSET) != 0
+        and get_u16(p, DIALOG_ID_NODE_OFFSET) != get_u16(q, DIALOG_ID_NODE_OFFSET)
         and get_u32(p, INVITE_BRANCH_HASH_OFFSET) == get_u32(q, INVITE_BRANCH_HASH_OFFSET)
         and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
         and get_u64(q, CREATED_MS_OFFSET) < get_u64(p, CREATED_MS_OFFSET) + _INVITE_RETRANSMISSION_PERIOD_MS

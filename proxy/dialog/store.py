@@ -171,6 +171,11 @@ class DialogStore:
         """
         return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_sync_state()
 
+    def has_just_lost_peer(self) -> bool:
+        """Return True in the first seconds without replication, in which the virtual IP may move."""
+        is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
+        return is_waiting and not DialogReplicationTimestamps(self.table).is_long_replication_outage(self.wall_ms)
+
     def is_split_brain(self) -> bool:
         """Return True during a split brain: an unreachable peer seems to be handling calls too."""
         is_waiting = self.peer_replication_state() != PEERS_IN_SYNC

@@ -17,7 +17,7 @@ cdef int INVITE_CSEQ_OFFSET
 cdef int STATE_OFFSET, STATE_CONFIRMED
 cdef int STATE_DELETED
 cdef int _MAX_URI_BYTES, MAX_RECORD_WRITE_ATTEMPTS
-cdef unsigned int FLAG_STORE_CALLER_SDP, FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, _U32_MASK
+cdef unsigned int FLAG_STORE_CALLER_SDP, FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, _U32_MASK, _SHARED_ID_PERIOD_S
 cdef int CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
 cdef unsigned long long WRITE_FAILED_SENTINEL
 cdef bytes EMPTY_BYTES, _BRANCH_MAGIC_COOKIE
@@ -34,6 +34,8 @@ cdef class DialogTracker:
     cpdef Dialog create(self, Message invite, bytes socket, unsigned int flags=*,
                         unsigned int lifetime=*, bytes source=*, bytes nat_address=*,
                         bytes sharing_tag=*, bytes optional_fields=*)
+    @cython.locals(store=DialogStore, did=bytes, seed="unsigned long long")
+    cdef bytes _choose_dialog_id(self, Message invite, unsigned int branch_hash, bint is_new_call_id)
     @cython.locals(dialog=Dialog)
     cpdef Dialog match_dialog(self, Message message, bytes dialog_id=*)
     @cython.locals(key=bytes, payload=bytes, cas_token="unsigned long long")

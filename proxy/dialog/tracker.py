@@ -74,6 +74,7 @@ _U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_RECORD_WRITE_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
 _RETRANSMISSION_WINDOW_MS = 32_000
+_SHARED_ID_PERIOD_S = 3_600  # an INVITE that is replayed during a later failover gets another ID
 ANY_DIALOG_ID_FIELD = b"any_did"  # set if the parties may use the Record-Route of a failed node
 
 
@@ -109,12 +110,9 @@ class DialogTracker:
         key = dialog_key(invite.call_id, invite.from_tag)
         branch = self._branch_hash(invite.branch, invite.request_uri)
         for _ in range(MAX_RECORD_WRITE_ATTEMPTS):
-            did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
-            if store.rules.is_anycast_cluster:
-                seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
-                did = cluster_wide_dialog_id(did, seed & _U32_MASK)
             is_rekeyed = False
             payload, cas_token = store.read_record(key)
+            did = self._choose_dialog_id(invite, branch, payload is None)
             if payload is not None:
                 if not flags & FLAG_HAS_BRIDGE_STATE and _is_late_retransmission(
                     payload, invite.cseq, branch, store.wall_ms
@@ -145,6 +143,22 @@ class DialogTracker:
                 break
         store.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
         return None
+
+    def _choose_dialog_id(self, invite: Message, branch_hash: int, is_new_call_id: bool) -> bytes:
+        """Return the ID of a new dialog.
+
+        With anycast, and just after the loss of a peer, that peer may route a retransmission without
+        this record. Both nodes then derive the ID from the INVITE, so that their records and CDRs merge.
+        A pair does so only briefly, because the CDR of a replayed INVITE must not merge with the first.
+        """
+        store = self.store
+        did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
+        seed = branch_hash ^ invite.cseq
+        if not store.rules.is_anycast_cluster:
+            if not (store.rules.replicated and is_new_call_id and store.has_just_lost_peer()):
+                return did
+            seed ^= store.wall // _SHARED_ID_PERIOD_S
+        return cluster_wide_dialog_id(did, mix64(fnv1a(invite.call_id, seed)) & _U32_MASK)
 
     def match_dialog(self, message: Message, dialog_id: bytes = EMPTY_BYTES) -> Dialog | None:
         """Return the dialog and leg that an in-dialog message belongs to, or None.

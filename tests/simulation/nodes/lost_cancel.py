@@ -5,8 +5,6 @@ PYTHONHASHSEED=0 python -m tests.simulation.nodes.lost_cancel [--seeds 3] [--ste
 
 from __future__ import annotations
 
-import argparse
-import json
 import sys
 from itertools import product
 from typing import Final
@@ -14,7 +12,7 @@ from typing import Final
 from loadtests.reliability.ledger.audit import RING_TIMEOUT_S
 from loadtests.reliability.ledger.setup import replace_patterns
 from tests.simulation.nodes.link_faults import LINK_FAULTS
-from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_unplugged
+from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_command
 
 _FIRST_OFFSET_S, _LAST_OFFSET_S = -0.6, 2.4
 _FAULTS: Final = [name for name, fault in LINK_FAULTS.items() if not (fault.is_outage or fault.needs_witness)]
@@ -24,13 +22,11 @@ class LostCancelSimulation(UnpluggedSimulation):
     """A run with one call for each way to stop ringing, and each offset of that from the fault."""
 
     fault_after_s = 27.0
-    step_s = 0.25
     kinds = (("unanswered", RING_TIMEOUT_S), ("cancelled", 2.0), ("outgoing cancelled", 2.0))
 
     def _plan_calls(self) -> None:
-        for (kind, ring_s), index in product(self.kinds, range(int((_LAST_OFFSET_S - _FIRST_OFFSET_S) / self.step_s))):
-            delay_s = self.fault_after_s + _FIRST_OFFSET_S + index * self.step_s - ring_s
-            self.network.scheduler.call_later(delay_s, self._dial, kind, ring_s)
+        for (kind, ring_s), offset_s in product(self.kinds, self._list_offsets(_FIRST_OFFSET_S, _LAST_OFFSET_S)):
+            self.network.scheduler.call_later(self.fault_after_s + offset_s - ring_s, self._dial, kind, ring_s)
 
     def _dial(self, kind: str, ring_s: float) -> None:
         self.network.traffic.start_call([kind]).ring_s = ring_s
@@ -49,18 +45,7 @@ class NoVoicemailSimulation(LostCancelSimulation):
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--step", type=float, default=LostCancelSimulation.step_s, help="seconds between two moments")
-    parser.add_argument("--faults", nargs="+", choices=_FAULTS, default=_FAULTS)
-    parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
-    options, calls, problems = parser.parse_args(), 0, 0
-    LostCancelSimulation.step_s = options.step
-    for kind in (LostCancelSimulation, NoVoicemailSimulation):
-        for simulation, violations in run_unplugged(kind, options.seeds, options.trace, options.faults):
-            calls, problems = calls + len(simulation.calls), problems + len(violations)
-    print(json.dumps({"calls": calls, "problems": problems}))
-    return int(bool(problems))
+    return run_command(__doc__, [LostCancelSimulation, NoVoicemailSimulation], _FAULTS)
 
 
 if __name__ == "__main__":

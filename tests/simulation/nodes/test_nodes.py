@@ -75,6 +75,11 @@ def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_invite_that_both_nodes_route_in_a_split_brain_has_one_cdr(simulate):
+    result = simulate(*sized(["--faults=return-early"], full=["--seeds=2"]), module="double_invite")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_call_whose_invite_both_nodes_have_forwarded_gets_audio_and_later_calls_are_left_alone(simulate):
     result = simulate(module="lost_setup")
     assert result.returncode == 0, result.stdout + result.stderr

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+import json
 import tempfile
 from collections.abc import Iterator, Sequence
 from itertools import product
@@ -20,6 +22,10 @@ class UnpluggedSimulation(Simulation):
     """A run whose subclass schedules the calls, `fault_after_s` before the fault."""
 
     fault_after_s = FAULT_AFTER_S
+    step_s = 0.25  # between two moments
+
+    def _list_offsets(self, first_s: float, last_s: float) -> list[float]:
+        return [first_s + index * self.step_s for index in range(int((last_s - first_s) / self.step_s))]
 
     def _plan_calls(self) -> None:
         raise NotImplementedError
@@ -47,3 +53,19 @@ def run_unplugged(
                 if is_tracing and violation.call:
                     print_trace(simulation, [violation], False)
             yield simulation, violations
+
+
+def run_command(description: str | None, kinds: Sequence[type[UnpluggedSimulation]], faults: Sequence[str]) -> int:
+    """Run the simulations as the command line says, print the totals, and return the exit status."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--step", type=float, default=kinds[0].step_s, help="seconds between two moments")
+    parser.add_argument("--faults", nargs="+", choices=faults, default=faults)
+    parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
+    options, calls, problems = parser.parse_args(), 0, 0
+    for kind in kinds:
+        kind.step_s = options.step
+        for simulation, violations in run_unplugged(kind, options.seeds, options.trace, options.faults):
+            calls, problems = calls + len(simulation.calls), problems + len(violations)
+    print(json.dumps({"calls": calls, "problems": problems}))
+    return int(bool(problems))

@@ -130,6 +130,7 @@ class SimulatedNode:
         self.clock_offset_s = 0.0
         self.has_address = self.config.cluster.anycast
         self.is_relay_running = True
+        self.relay_delay_s = 0.0
         # The network may replace these. By default the router and the virtual IP never respond to the clusterer.
         self.probe: Callable[[str], bool] = lambda _target: False
         self.send_address_probe: Callable[[bytes], None] = lambda _: None
@@ -477,7 +478,9 @@ class SimulatedNode:
         def send(_relay: str, command: bytes) -> None:
             assert self.execute_relay_command is not None
             response = self.execute_relay_command(command)
-            self._machine.scheduler.call_later(CLUSTER_LATENCY_S, deliver, self.pids[role], response)
+            self._machine.scheduler.call_later(
+                CLUSTER_LATENCY_S + self.relay_delay_s, deliver, self.pids[role], response
+            )
 
         def deliver(pid: int, response: bytes) -> None:
             if self.pids.get(role) == pid:

@@ -17,6 +17,7 @@ from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.intervals import DialogTimerSettings
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_key
 from proxy.dialog.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
@@ -31,7 +32,7 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import put_u32
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import DialogProfileTable
-from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.call_messages import WALL_MS, invite, response
@@ -250,6 +251,41 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
             replace(decode_dialog_record(KEY, first), state=DialogState.EARLY, version=version)
         )
         assert CODEC.merge(later, rings) is rings is CODEC.merge(rings, later)
+
+
+@pytest.mark.parametrize(
+    ("state", "outage_ms", "later_ms", "has_tombstone", "is_shared"),
+    [
+        (PEERS_HEARTBEAT_LATE, 700, 500, False, True),
+        (PEERS_RESYNC_PENDING, 2_000, 500, False, True),
+        (PEERS_IN_SYNC, 0, 500, False, False),
+        (PEERS_RESYNC_PENDING, 60_000, 500, False, False),
+        (PEERS_RESYNC_PENDING, 2_000, 3_600_000, False, False),
+        (PEERS_RESYNC_PENDING, 2_000, 500, True, False),
+    ],
+)
+def test_pair_repeats_a_dialog_id_only_in_one_takeover(untagged, state, outage_ms, later_ms, has_tombstone, is_shared):
+    untagged.table.set_opensips_hash_size(4_096)
+    ids = set()
+    for tracker, now_ms in ((untagged.one, WALL_MS), (untagged.two, WALL_MS + later_ms)):
+        store = tracker.store
+        store.rules = DialogTrackingSettings(node_id=store.rules.node_id, replicated=True)
+        store.set_time(now_ms), store.cluster.set_peer_sync_state(state)
+        DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(now_ms - outage_ms, 0, 0)
+        ids.add((call := tracker.create(invite(), b"s:1")).did)
+        call.on_failure(486)
+        remains = bytes(make_dialog_tombstone(call.encoded_record)) if has_tombstone else None
+        store.table.commit(call.key, call.cas_token, remains, 0, 0)
+    assert (len(ids) == 1) == is_shared
+
+
+@pytest.mark.parametrize("later_ms", [-500, 500])
+def test_observed_answer_wins_over_one_that_another_node_has_inferred_for_the_same_invite(untagged, later_ms):
+    observed = untagged.call().encoded_record
+    times = {"created_ms": WALL_MS + later_ms, "answered_ms": WALL_MS + 6_000}
+    other = replace(decode_dialog_record(KEY, observed), node=2, flags=layout.FLAG_ANSWER_INFERRED_FROM_BYE, **times)
+    inferred = encode_dialog_record(other)
+    assert CODEC.merge(observed, inferred) == observed == CODEC.merge(inferred, observed)
 
 
 @given(st.lists(CALLS, min_size=3, max_size=3))
