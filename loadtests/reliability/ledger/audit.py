@@ -197,7 +197,7 @@ def _find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_s
     CDRs is checked, because the parties of a failed call may disagree about what happened.
     `is_split` is True if the call took place during a split brain.
     """
-    if len(cdrs) > 1 + _count_late_answers(call, cdrs):
+    if len(cdrs) > 1 + (has_failed and _count_late_answers(call, cdrs)):
         yield f"CDRs conflict: {[_summarize_cdr(item) for item in cdrs]}"
     elif not cdrs and call.callees:
         yield _MISSING_CDR_VIOLATION_TEXT
@@ -211,14 +211,11 @@ def _find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_s
 
 
 def _count_late_answers(call: Call, cdrs: Sequence[Cdr]) -> int:
-    """Return how many CDRs rightly show a gateway that answered besides another callee, and was hung up (rule R31)."""
+    """Return how many CDRs rightly show a gateway whose answer the call could no longer take (rule R31)."""
+    late = [cdr for cdr in cdrs if cdr["reason"] == "SIP Race Condition" and not cdr["duration"]]
     hung_up = {leg.agent.role for leg in call.answered_legs if leg.ended_at}
-    billed = {
-        cdr["gateways"].rpartition(" ")[2]
-        for cdr in cdrs
-        if cdr["reason"] == "SIP Race Condition" and not cdr["duration"]
-    }
-    return min(len(hung_up & billed), max(len(call.answered_legs) - 1, 0))
+    spare_answers = len(call.answered_legs) - sum(cdr["code"] == 200 for cdr in cdrs if cdr not in late)
+    return min(len(hung_up & {cdr["gateways"].rpartition(" ")[2] for cdr in late}), max(spare_answers, 0))
 
 
 def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:

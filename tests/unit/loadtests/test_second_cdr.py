@@ -9,28 +9,31 @@ from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import SimulatedTraffic
 
+ANSWERED = {"gateways": "south", "reason": "Upstream BYE", "duration": 8}
+FAILED = {"gateways": "north", "reason": "Failed", "duration": 0, "code": 408}
 LATE = {"gateways": "north", "reason": "SIP Race Condition", "duration": 0}
 
 
 @pytest.mark.parametrize(
-    ("answered_by", "ended_at", "extra_cdrs", "is_accepted"),
+    ("answered_by", "ended_at", "cdrs", "is_accepted"),
     [
-        (["south", "north"], 9, [LATE], True),
-        (["south", "north"], 0, [LATE], False),
-        (["north"], 9, [LATE], False),
-        (["south", "north"], 9, [LATE, LATE], False),
-        (["south", "north"], 9, [LATE | {"duration": 1}], False),
-        (["south", "north"], 9, [LATE | {"gateways": "box"}], False),
-        (["south", "north"], 9, [LATE | {"reason": "Upstream BYE"}], False),
+        (["south", "north"], 9, [ANSWERED, LATE], True),
+        (["south", "north"], 0, [ANSWERED, LATE], False),
+        (["north"], 9, [FAILED, LATE], True),
+        ([], 9, [FAILED, LATE], False),
+        (["north"], 9, [ANSWERED, LATE], False),
+        (["south", "north"], 9, [ANSWERED, LATE, LATE], False),
+        (["south", "north"], 9, [ANSWERED, LATE | {"duration": 1}], False),
+        (["south", "north"], 9, [ANSWERED, LATE | {"gateways": "box"}], False),
+        (["south", "north"], 9, [ANSWERED, LATE | {"reason": "Upstream BYE"}], False),
     ],
 )
-def test_second_cdr_needs_a_second_answer(tmp_path, answered_by, ended_at, extra_cdrs, is_accepted):
+def test_second_cdr_needs_an_answer_of_its_own(tmp_path, answered_by, ended_at, cdrs, is_accepted):
     traffic = SimulatedTraffic(Scheduler(), print, 1)
     call = traffic.plan_call("outgoing", hides_topology=False)
     agents = [traffic.gateways[name] for name in answered_by]
     call.callees = [Leg(agent, "", "", "", "", 0, invite_final_status=200, ended_at=ended_at) for agent in agents]
     common = {"callee": f"sip:{call.dialled_number}@example.com", "code": 200}
-    cdrs = [{"gateways": "south", "reason": "Upstream BYE", "duration": 8}, *extra_cdrs]
     (file := tmp_path / "cdrs").write_text("\n".join(json.dumps(common | x | {"did": n}) for n, x in enumerate(cdrs)))
     verdict = audit.audit_traffic(traffic, [file], lambda _: False, lambda _: True)
     assert any(violation.text.startswith("CDRs conflict") for violation in verdict.violations) != is_accepted
