@@ -32,6 +32,7 @@ from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.gateway_legs import leads_to_gateway
 from proxy.features.dialog_tracking.ring_timeout import must_wait_for_487_at_ring_timeout, ringing_branches
 from proxy.features.dialog_tracking.setup_state import CallSetupState, StoredBranch, restore_target_uri_and_path
+from proxy.features.home_nodes.forwarding import leads_to_woken_phone
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
@@ -318,6 +319,7 @@ def _call_woken_apps(fork: Fork, targets: list[Target]) -> None:
         if (target.remote_binding or target).push_notification_data
         and target.aor in unreached_aors
         and not any(flow in tried for flow in _outbound_flow_targets(target))
+        and not any(leads_to_woken_phone(each, target.remote_binding or target) for each in tried)
     ]
     if woken:
         fork.start(woken, fork.worker.now)

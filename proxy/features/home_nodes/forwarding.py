@@ -217,6 +217,12 @@ def filter_reachable_bindings(worker: WorkerContext, bindings: list[Target]) -> 
     ]
 
 
+def leads_to_woken_phone(target: Target, phone: Target) -> bool:
+    """Return True if `target` was built to reach the binding `phone` at its home node after a push."""
+    push = phone.push_notification_data
+    return push is not None and target.uri.endswith(_PUSH_TOKEN_HASH_URI_PARAM + push.token_hash)
+
+
 def describe_remote_phone(worker: WorkerContext, target: Target) -> RemotePhone:
     """Return what a dialog record stores about the binding behind a target that leads to a home node."""
     phone = target.remote_binding
