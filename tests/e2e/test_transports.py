@@ -164,4 +164,6 @@ def test_control_commands_list_and_close_connections(server, ports):
         server.ctl("streams_close", flow=row["flow"])
         assert phone.receive_raw(20) is None
         assert server.ctl("streams_list", transport="wss") == []
-        assert server.statistics("sipherd:certificate_days_left") == {"sipherd:certificate_days_left": 29}
+    # After an upgrade, the new process takes the gauge over at its next certificate check.
+    gauge = "sipherd:certificate_days_left"
+    assert wait_until(lambda: server.statistics(gauge) == {gauge: 29}, 20), server.statistics(gauge)
