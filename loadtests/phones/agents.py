@@ -124,6 +124,7 @@ class Registrant:
         self.user, self.phone_socket, self.counters, self.domain = (user, phone_socket, counters, domain)
         self.contact_parameters = ""  # of the URI
         self.has_binding: bool | None = False  # None: unknown, the last REGISTER failed
+        self._register_lock = asyncio.Lock()  # its REGISTERs share a response handler and a CSeq (RFC 3261 §10.2)
         self.restart()
 
     def restart(self) -> None:
@@ -170,17 +171,18 @@ class Registrant:
         self, expires: int, timeout_s: float = _FINAL_RESPONSE_TIMEOUT_S, destination: Address | None = None
     ) -> ReceivedSipMessage | None:
         """Send a REGISTER, again with credentials if challenged; return the final response."""
-        agent = _SocketAgent(self.user, self.phone_socket, self.domain, destination)
-        agent.credentials, agent.contact = self.credentials, self.contact
-        names = f"<{agent.aor}>;tag={self.user}", f"<{agent.aor}>"
-        leg = Leg(agent, self.call_id, *names, f"sip:{self.domain}", local_cseq=self.cseq)
-        agent.phone_socket.handlers_by_call_id[leg.call_id] = agent.on_message
-        try:
-            return await agent.request(leg, "REGISTER", f"Expires: {expires}\r\n", timeout_s)
-        finally:
-            agent.is_offline, self.cseq = True, leg.local_cseq
-            agent.phone_socket.handlers_by_call_id.pop(leg.call_id, None)
-            self.counters.retransmissions += agent.timer_retransmissions
+        async with self._register_lock:
+            agent = _SocketAgent(self.user, self.phone_socket, self.domain, destination)
+            agent.credentials, agent.contact = self.credentials, self.contact
+            names = f"<{agent.aor}>;tag={self.user}", f"<{agent.aor}>"
+            leg = Leg(agent, self.call_id, *names, f"sip:{self.domain}", local_cseq=self.cseq)
+            agent.phone_socket.handlers_by_call_id[leg.call_id] = agent.on_message
+            try:
+                return await agent.request(leg, "REGISTER", f"Expires: {expires}\r\n", timeout_s)
+            finally:
+                agent.is_offline, self.cseq = True, leg.local_cseq
+                agent.phone_socket.handlers_by_call_id.pop(leg.call_id, None)
+                self.counters.retransmissions += agent.timer_retransmissions
 
 
 class IncomingCall(_SocketAgent):
