@@ -10,16 +10,13 @@ def test_register_after_a_cancelled_one_gets_its_response(server):
     """Locust stops a user in this way."""
 
     async def cancel_and_unregister():
-        transport, phone_socket = await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: SharedPhoneSocket(None), remote_addr=("127.0.0.1", server.port)
-        )
-        phone_socket.address = "{}:{}".format(*transport.get_extra_info("sockname"))
+        phone_socket = await SharedPhoneSocket.open(("127.0.0.1", server.port))
         phone = Registrant("stopped", phone_socket, TrafficCounters(), domain=server.domain)
         refresh = asyncio.create_task(phone.register(600))
         await asyncio.sleep(0)
         refresh.cancel()
         await phone.register(0)
-        transport.close()
+        phone_socket.close()
         return phone
 
     phone = asyncio.run(cancel_and_unregister())
