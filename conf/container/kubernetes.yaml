@@ -66,7 +66,7 @@ spec:
       terminationGracePeriodSeconds: 20
       containers:
         - name: sipherd
-          image: &image registry.example.com/sipherd:1.1.1
+          image: &image registry.example.com/sipherd:1.2.0
           env:
             - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
