@@ -11,7 +11,7 @@ from typing import Any
 from reference_markdown import code_block, page, paragraph, table
 
 from workers.control.commands import _opensips4_name, command_help, commands_by_topic
-from workers.control.commands.help_texts import describe_parameters, describe_result, describe_result_fields
+from workers.control.commands.declaration import get_declaration
 
 INTRODUCTION = """\
 This page lists every management command of `sipherd ctl` with its parameters and result
@@ -49,14 +49,14 @@ def _command(name: str, method: Callable[..., Any]) -> Iterator[str]:
     yield f"### `{name}`"
     yield code_block(f"sipherd ctl {name}{usage}", "text")
     yield from map(paragraph, texts["Help"].split("\n\n"))
-    meanings = describe_parameters(method)
-    rows = [(*_parameter(each), _markdown(meanings[each.name])) for each in parameters]
+    declaration = get_declaration(method)
+    rows = [(*_parameter(each), _markdown(declaration.parameters[each.name])) for each in parameters]
     yield table(("Parameter", "Type", "Default", "Meaning"), rows)
-    fields = [(f"`{field}`", _markdown(text)) for field, text in describe_result_fields(name).items()]
+    fields = [(f"`{field}`", _markdown(text)) for field, text in declaration.fields.items()]
     if not fields:
-        yield f"Result: {describe_result(name)}"
+        yield f"Result: {declaration.result}"
     yield table(("Result field", "Meaning"), fields)
-    if (alias := _opensips4_name(name)) != name:
+    if (alias := _opensips4_name(name, method)) != name:
         yield f"OpenSIPS 4 name: `{alias}`."
 
 

@@ -23,9 +23,11 @@ from tests.support.servers.forked_starts import forked_starts
 from workers.control.api.openapi import PENDING_HEADER
 from workers.control.client import send_command
 from workers.control.commands import commands_by_topic
-from workers.control.commands.permissions import READ_ONLY_COMMANDS
-from workers.control.commands.scopes import SCOPE_BY_COMMAND, Scope
+from workers.control.commands.declaration import Scope, get_declaration
 
+SCOPE_BY_COMMAND = {
+    name: get_declaration(method).scope for topic in commands_by_topic().values() for name, method in topic.items()
+}
 POLICY = """
 import sipherd
 
@@ -195,10 +197,7 @@ def count_forwarded(pair, name):
     return sum(pair.active.log.count(f"source=node:2 interface=cluster action={name} result={x}") for x in results)
 
 
-def test_every_changing_command_has_a_scope_and_a_case():
-    topics = commands_by_topic()
-    changing = {name for commands in topics.values() for name in commands} - READ_ONLY_COMMANDS
-    assert changing - topics["Cluster"].keys() == SCOPE_BY_COMMAND.keys() - {"cluster_hand_over"}
+def test_every_command_that_involves_peers_has_a_case():
     tested = [*(steps[-1] for steps, _ in CASES), *FAILING_CASES, *(words(NO_CALL) for words, _ in CALL_CASES)]
     assert {words[0] for words in tested} == {x for x, scope in SCOPE_BY_COMMAND.items() if scope != Scope.THIS_NODE}
 

@@ -15,9 +15,10 @@ from tests.support.servers.process_harness import Server, wait_for
 from tests.support.streams.pki import certificate
 from workers.cli.command_line import run_command
 from workers.control.commands import commands_by_topic
-from workers.control.commands.permissions import READ_ONLY_COMMANDS
+from workers.control.commands.declaration import get_declaration
 
 COMMANDS = {name: method for group in commands_by_topic().values() for name, method in group.items()}
+READ_ONLY_COMMANDS = {name for name, method in COMMANDS.items() if not get_declaration(method).changes}
 SETTINGS = """
 [node]
 domains = ["example.com"]
@@ -94,7 +95,6 @@ def node(tmp_path_factory):
 
 def test_every_change_is_denied_to_a_read_only_account_and_logged(node):
     changes = COMMANDS.keys() - READ_ONLY_COMMANDS
-    assert READ_ONLY_COMMANDS.issubset(COMMANDS)
     for names, is_denied in ((READ_ONLY_COMMANDS, False), (changes, True)):
         calls = [(name, *["0"] * (len(inspect.signature(COMMANDS[name]).parameters) - 1)) for name in names]
         assert {each.get("error", {}).get("code") == 403 for each in node.mi("support", *calls)} == {is_denied}

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from proxy.errors import SipherdError
 from workers.control.client import send_command
+from workers.runtime.readiness_problems import WHOLE_CLUSTER, ProblemKind, ReadinessProblem
 from workers.settings.host_values import look_up_host
 from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
 from workers.settings.value_types import parse_remote_endpoint
@@ -20,6 +21,13 @@ _READINESS_TIMEOUT_S: Final = 3.0  # under load, a peer is always a few changes 
 _SWITCHOVER_TIMEOUT_S: Final = 15.0
 _RETURN_TIMEOUT_S: Final = 30.0
 _RELAY_DRAIN_TIMEOUT_S: Final = 60.0
+_FAULTS_THAT_A_SWITCHOVER_LEAVES: Final = (
+    ProblemKind.MAINTENANCE,
+    ProblemKind.IMPAIRED,
+    ProblemKind.LEASE,
+    ProblemKind.SERVICE,
+    ProblemKind.OTHER,
+)
 
 
 def call_server(directory: Path, method: str, *params: object) -> Any:
@@ -79,10 +87,18 @@ class ServiceMover:
         """Return why the other nodes could not replace one. Its own faults are a reason to leave it, not to stay."""
         self._read_status()
         return [
-            problem
-            for problem in self._failover["problems"]
-            if not problem.startswith(f"on node {leaving},")
-            and not (self._ignores_differences and " differs between " in problem)
+            problem.text
+            for problem in self._list_problems()
+            if not (problem.node == leaving and problem.kind in _FAULTS_THAT_A_SWITCHOVER_LEAVES)
+            and not (self._ignores_differences and problem.kind == ProblemKind.DIFFERENCE)
+        ]
+
+    def _list_problems(self) -> list[ReadinessProblem]:
+        """Return the problems of the last status. A server of version 1.2 gives neither their kinds nor their nodes."""
+        if "problem_details" not in self._failover:
+            return [ReadinessProblem(ProblemKind.OTHER, WHOLE_CLUSTER, text) for text in self._failover["problems"]]
+        return [
+            ReadinessProblem(each["kind"], each["node"], each["text"]) for each in self._failover["problem_details"]
         ]
 
     def require_successor(self, leaving: int, timeout_s: float = _READINESS_TIMEOUT_S) -> None:
@@ -109,7 +125,7 @@ class ServiceMover:
     def _wait_until_replaced(self, leaving: int) -> str:
         def is_replaced() -> bool:
             self._read_status()
-            is_misplaced = any("the virtual IP" in problem for problem in self._failover["problems"])
+            is_misplaced = any(problem.kind == ProblemKind.VIRTUAL_IP for problem in self._list_problems())
             holders = [node["node_id"] for node in self._failover["members"] if node["has_virtual_ip"]]
             return self.holder != leaving and holders == [self.holder] and not is_misplaced
 

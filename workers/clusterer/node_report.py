@@ -8,8 +8,10 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict
 
 from workers.clusterer.fingerprints import POLICY
+from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
 
 _MAX_LISTED_SETTINGS: Final = 8
+MAINTENANCE_FAULT: Final = NodeFault(ProblemKind.MAINTENANCE, "maintenance is on")
 
 
 class NodeReport(BaseModel):
@@ -24,29 +26,52 @@ class NodeReport(BaseModel):
     virtual_ips: list[str] = []  # those that are assigned to the node
     runs_vrrp: bool = False
     faults: list[str] = []
+    fault_kinds: list[str] = []  # the `ProblemKind` of each fault; version 1.2 sends none
+
+    def list_faults(self) -> list[NodeFault]:
+        """Return the faults with their kinds."""
+        if len(self.fault_kinds) != len(self.faults):
+            return [
+                MAINTENANCE_FAULT if text == MAINTENANCE_FAULT.text else NodeFault(ProblemKind.OTHER, text)
+                for text in self.faults
+            ]
+        known_kinds = {kind.value: kind for kind in ProblemKind}
+        return [
+            NodeFault(known_kinds.get(kind, ProblemKind.OTHER), text)
+            for kind, text in zip(self.fault_kinds, self.faults, strict=True)
+        ]
+
+    @property
+    def is_in_maintenance(self) -> bool:
+        """True if the operator keeps the node out of service."""
+        return any(fault.kind == ProblemKind.MAINTENANCE for fault in self.list_faults())
 
 
-def find_report_problems(own_id: int, reports: Mapping[int, NodeReport]) -> Iterator[str]:
+def find_report_problems(own_id: int, reports: Mapping[int, NodeReport]) -> Iterator[ReadinessProblem]:
     """Yield the failover problems in the nodes' reports, which include this node's own."""
     own = reports[own_id]
     reports = {node: report for node, report in sorted(reports.items()) if report.site == own.site}
     for node, report in reports.items():
-        yield from (f"on node {node}, {fault}" for fault in report.faults)
+        for fault in report.list_faults():
+            yield ReadinessProblem(fault.kind, node, f"on node {node}, {fault.text}")
         if not report.runs_vrrp and any(other.runs_vrrp for other in reports.values()):
-            yield f"keepalived is not running on node {node}"
+            yield ReadinessProblem(ProblemKind.SERVICE, node, f"keepalived is not running on node {node}")
         nodes = "nodes {} and {}".format(*sorted((own_id, node)))
         names = {name for name, _ in own.fingerprints.items() ^ report.fingerprints.items()}
         if POLICY in names and own.python == report.python:
-            yield f"the policy differs between {nodes}: run `sipherd cluster apply` on the node that has the right one"
+            advice = "run `sipherd cluster apply` on the node that has the right one"
+            yield ReadinessProblem(ProblemKind.DIFFERENCE, node, f"the policy differs between {nodes}: {advice}")
         for name in sorted(names - {POLICY})[:_MAX_LISTED_SETTINGS]:
-            yield f"{name} differs between {nodes}"
+            yield ReadinessProblem(ProblemKind.DIFFERENCE, node, f"{name} differs between {nodes}")
 
 
-def find_address_problems(virtual_ips: Iterable[str], reports: Mapping[int, NodeReport]) -> Iterator[str]:
+def find_address_problems(virtual_ips: Iterable[str], reports: Mapping[int, NodeReport]) -> Iterator[ReadinessProblem]:
     """Yield a problem for each virtual IP that is not on exactly one of the reporting nodes."""
     for address in virtual_ips:
         holders = [str(node) for node in sorted(reports) if address in reports[node].virtual_ips]
         if not holders:
-            yield f"no reachable node has the virtual IP {address}: check keepalived or Pacemaker"
+            text = f"no reachable node has the virtual IP {address}: check keepalived or Pacemaker"
+            yield ReadinessProblem(ProblemKind.VIRTUAL_IP, WHOLE_CLUSTER, text)
         elif len(holders) > 1:
-            yield f"nodes {' and '.join(holders)} have the virtual IP {address} (split brain): allow VRRP between them"
+            text = f"nodes {' and '.join(holders)} have the virtual IP {address} (split brain): allow VRRP between them"
+            yield ReadinessProblem(ProblemKind.VIRTUAL_IP, WHOLE_CLUSTER, text)

@@ -21,10 +21,11 @@ from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.lease.status import describe_leases, find_lease_faults
-from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
+from workers.clusterer.node_report import MAINTENANCE_FAULT, NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, UNCOMPARED_ROWS_TEXT, list_health_problems
+from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
 from workers.settings.config_warnings import without_ignored
 from workers.settings.sections import Config
 from workers.system import keepalived
@@ -80,21 +81,24 @@ class FailoverReadiness:
         reports[config.node.id] = self._own_report
         problems = [*self._find_peer_problems(cluster, link_faults, now), *self._find_tag_problems(cluster)]
         if unknown := sorted(reachable.keys() - reports.keys()):
-            problems += (f"node {node} cannot be checked: it is starting, or runs version 1.0" for node in unknown)
+            reason = "cannot be checked: it is starting, or runs version 1.0"
+            problems += (ReadinessProblem(ProblemKind.UNCHECKED, node, f"node {node} {reason}") for node in unknown)
         else:
             problems += find_address_problems((x.address for x in config.cluster.tags.values() if x.address), reports)
-        problems = without_ignored(config, [*problems, *find_report_problems(config.node.id, reports)])
-        self._problem_since = {text: self._problem_since.get(text, now) for text in problems}
+        problems += find_report_problems(config.node.id, reports)
+        texts = without_ignored(config, [problem.text for problem in problems])
+        self._problem_since = {text: self._problem_since.get(text, now) for text in texts}
         return {
-            "ready": not problems,
-            "problems": problems,
+            "ready": not texts,
+            "problems": texts,
+            "problem_details": [problem._asdict() for problem in problems if problem.text in texts],
             "lasting": [text for text, since in self._problem_since.items() if now - since >= WARNING_DELAY_MS],
             "maintenance": self._lease_keeper is not None and self._lease_keeper.state.is_in_maintenance,
             "leases": [] if self._lease_keeper is None else describe_leases(self._lease_keeper, now),
             "members": [
                 {
                     "node_id": node,
-                    "role": _describe_role(cluster, node),
+                    "role": _describe_role(cluster, node, reports.get(node, _EMPTY_REPORT)),
                     "version": reports.get(node, _EMPTY_REPORT).version,
                     "has_virtual_ip": bool(reports.get(node, _EMPTY_REPORT).virtual_ips),
                 }
@@ -108,13 +112,18 @@ class FailoverReadiness:
             self._fingerprinted_config, self._next_fingerprint_at = config, now + _FINGERPRINT_INTERVAL_MS
             fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
         runs_vrrp = any(tag.address for tag in config.cluster.tags.values()) and keepalived.is_vrrp_running()
-        faults = [*self._find_local_faults()]
+        faults = [NodeFault(ProblemKind.IMPAIRED, text) for text in self._find_local_faults()]
         if self._lease_keeper is not None:
-            faults += find_lease_faults(self._lease_keeper, now)
+            for text in find_lease_faults(self._lease_keeper, now):
+                faults.append(
+                    MAINTENANCE_FAULT if text == MAINTENANCE_FAULT.text else NodeFault(ProblemKind.LEASE, text)
+                )
         if runs_vrrp and not faults and keepalived.is_marked_as_failed():
-            faults.append("keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service")
+            text = "keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service"
+            faults.append(NodeFault(ProblemKind.SERVICE, text))
         uses_relay = bool(config.media.rtpengine or config.media.table)
-        faults += find_service_faults(SystemdUnits(), uses_relay, keepalived.TRACK_FILE.exists())
+        for text in find_service_faults(SystemdUnits(), uses_relay, keepalived.TRACK_FILE.exists()):
+            faults.append(NodeFault(ProblemKind.SERVICE, text))
         return NodeReport(
             version=VERSION,
             python=sys.implementation.cache_tag,
@@ -122,7 +131,8 @@ class FailoverReadiness:
             fingerprints=fingerprints,
             virtual_ips=self._list_local_virtual_ips(),
             runs_vrrp=runs_vrrp,
-            faults=faults,
+            faults=[fault.text for fault in faults],
+            fault_kinds=[fault.kind for fault in faults],
         )
 
     def _find_local_faults(self) -> Iterator[str]:
@@ -135,29 +145,43 @@ class FailoverReadiness:
         if config.cluster.provisioned and not (storage.get(STATUS_KEY_FOR_COMPARED_ROWS) or "provisioning" in problems):
             yield UNCOMPARED_ROWS_TEXT
 
-    def _find_peer_problems(self, cluster: Cluster, link_faults: dict[int, str], now: int) -> Iterator[str]:
+    def _find_peer_problems(
+        self, cluster: Cluster, link_faults: dict[int, str], now: int
+    ) -> Iterator[ReadinessProblem]:
+        own_id = cluster.settings.node
         if not cluster.link_by_peer or not cluster.enabled:
-            yield "this node is disabled in the cluster, or has no enabled peer"
+            text = "this node is disabled in the cluster, or has no enabled peer"
+            yield ReadinessProblem(ProblemKind.DISABLED, own_id, text)
             return
         for node, link in cluster.link_by_peer.items():
             if not cluster.membership.is_peer_enabled(node):
-                yield f"node {node} is disabled in the cluster"
+                yield ReadinessProblem(ProblemKind.DISABLED, node, f"node {node} is disabled in the cluster")
             elif not link.next_hop_node_id:
-                yield f"node {node} {link_faults.get(node, 'is down or unreachable')}"
+                text = f"node {node} {link_faults.get(node, 'is down or unreachable')}"
+                yield ReadinessProblem(ProblemKind.UNREACHABLE, node, text)
             elif describe_peer_status(cluster, link, now) != UP_TO_DATE_TEXT:
-                yield f"node {node} is not synchronised: see `sipherd ctl cluster_status`"
+                yield _build_unsynchronised_problem(node)
         if not cluster.anti_entropy.is_synced():
-            yield f"node {cluster.settings.node} is not synchronised: see `sipherd ctl cluster_status`"
+            yield _build_unsynchronised_problem(own_id)
 
-    def _find_tag_problems(self, cluster: Cluster) -> Iterator[str]:
+    def _find_tag_problems(self, cluster: Cluster) -> Iterator[ReadinessProblem]:
         for name, tag in self._context.config.cluster.tags.items():
             holder = cluster.sharing_tags.get(name).active_node
             if not tag.address and _describe_role(cluster, holder) != "active":
-                yield f"no reachable node is active for the sharing tag {name}: run clusterer_shtag_set_active"
+                text = f"no reachable node is active for the sharing tag {name}: run clusterer_shtag_set_active"
+                yield ReadinessProblem(ProblemKind.NO_ACTIVE_NODE, WHOLE_CLUSTER, text)
 
 
-def _describe_role(cluster: Cluster, node: int) -> str:
-    link, tags = cluster.link_by_peer.get(node), cluster.sharing_tags
+def _build_unsynchronised_problem(node: int) -> ReadinessProblem:
+    text = f"node {node} is not synchronised: see `sipherd ctl cluster_status`"
+    return ReadinessProblem(ProblemKind.UNSYNCHRONISED, node, text)
+
+
+def _describe_role(cluster: Cluster, node: int, report: NodeReport = _EMPTY_REPORT) -> str:
+    link = cluster.link_by_peer.get(node)
+    tags = cluster.sharing_tags
     if node != cluster.settings.node and not (link and link.next_hop_node_id):
         return "unknown"
-    return "active" if not tags.names or any(tags.get(name).active_node == node for name in tags.names) else "standby"
+    if not tags.names or any(tags.get(name).active_node == node for name in tags.names):
+        return "active"
+    return "maintenance" if report.is_in_maintenance else "standby"

@@ -154,14 +154,17 @@ class StatusPage:
                 problems.append(f"gateway {name} is down{since}: {gateway['reason']}")
             elif gateway["enabled"] and name in self._gateways_rejecting_calls:
                 problems.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
-        obstacles = self._run_command("cluster_status").get("Failover", {}).get("problems", [])
-        problems += (f"not ready for a failover: {text}" for text in obstacles[:1])
+        failover = self._run_command("cluster_status").get("Failover", {})
+        problems += (f"not ready for a failover: {text}" for text in failover.get("problems", [])[:1])
+        roles = {member["node_id"]: member["role"] for member in failover.get("members", ())}
+        is_standby = roles.get(self._process_context.config.node.id) == "standby"
         if len(problems) > MAX_PROBLEMS_IN_HEADLINE:
             problems[MAX_PROBLEMS_IN_HEADLINE:] = [f"and {len(problems) - MAX_PROBLEMS_IN_HEADLINE} more"]
         if not problems and warning_count:
-            return f"<h1 class=wait>Serving, with {warning_count} warning{'s' * (warning_count > 1)}.</h1>"
+            role = "Standby" if is_standby else "Serving"
+            return f"<h1 class=wait>{role}, with {warning_count} warning{'s' * (warning_count > 1)}.</h1>"
         if not problems:
-            return "<h1>No problems detected.</h1>"
+            return f"<h1>{'Standby. ' if is_standby else ''}No problems detected.</h1>"
         first, *others = (escape_html(item[:1].upper() + item[1:]) for item in problems)
         other_problems = "".join(f" <small>{problem}.</small>" for problem in others)
         return f"<h1 class=bad>{first}.{other_problems}</h1>"

@@ -1,6 +1,6 @@
 """Management commands, with the names and result formats of the OpenSIPS MI functions.
 
-Each command group is a module. A method's annotations define the command's parameters.
+Each command group is a module. A method's annotations define the command's parameters, and `@command` all else.
 """
 
 from __future__ import annotations
@@ -22,22 +22,19 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     bind_arguments,
-    command,
     invoke_command,
-    runs_in_control_process,
 )
 from workers.control.commands.core import ConnectionCommands, CoreCommands
+from workers.control.commands.declaration import Scope, command, get_declaration, is_command
 from workers.control.commands.dialog import DialogCommands
 from workers.control.commands.gateway_quality import GatewayQualityCommands
 from workers.control.commands.gateways import GatewayCommands
-from workers.control.commands.help_texts import describe_parameters, describe_result, describe_result_fields
 from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
 from workers.control.commands.location import LocationCommands
 from workers.control.commands.media import MediaCommands
 from workers.control.commands.media_moves import MediaMoveCommands
 from workers.control.commands.parking import ParkingCommands
-from workers.control.commands.permissions import hide_secrets, is_change
 from workers.control.commands.recording import RecordingCommands
 from workers.control.commands.script_tables import ScriptTableCommands
 from workers.control.commands.status_report import StatusReportCommands
@@ -92,28 +89,6 @@ COMMAND_PREFIX_BY_OPENSIPS_MODULE: Final = {
     "uac_registrant": "reg_",
     "usrloc": "ul_",
 }
-# OpenSIPS 4 names of the commands that have no such prefix.
-OPENSIPS4_NAME_BY_COMMAND: Final = {
-    **{name: f"core:{name}" for name in ("help", "log_level", "ps", "uptime", "version", "which")},
-    **{
-        name: f"dialog:{name}"
-        for name in (
-            *("list_all_profiles", "profile_end_dlgs", "profile_get_size", "profile_get_values"),
-            "profile_list_dlgs",
-        )
-    },
-    **{name: f"permissions:{name}" for name in ("address_dump", "address_reload", "subnet_dump")},
-    "db_get": "db_virtual:get",
-    "db_set": "db_virtual:set",
-    "get_statistics": "statistics:get",
-    "list_statistics": "statistics:list",
-    "reset_statistics": "statistics:reset",
-    "sr_get_status": "status_report:get",
-    "sr_list_identifiers": "status_report:identifiers",
-    "sr_list_reports": "status_report:reports",
-    "sr_list_status": "status_report:status",
-    "trace": "tracer:trace",
-}
 # OpenSIPS and Kamailio commands whose equivalent is a `sipherd` subcommand.
 SUBCOMMAND_BY_LEGACY_COMMAND: Final = {
     "reload": "sipherd reload",
@@ -163,7 +138,9 @@ class CommandRegistry(CommandGroup):
             if not operator.may_change:
                 raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
             request = PeerRequest(change[0], params, operator.name)
-            run = ClusterWideChange(self._process_context, request, partial(self.call, name, params), pending)
+            declaration = get_declaration(self._commands[change[0]])
+            call = partial(self.call, name, params)
+            run = ClusterWideChange(self._process_context, declaration, request, call, pending)
             response, result = run.run_for_peer() if operator.is_peer else run.run(), "OK"
         except CommandError as error:
             result = error.code  # its text may quote a secret parameter
@@ -182,14 +159,16 @@ class CommandRegistry(CommandGroup):
             arguments = bind_arguments(method, params)
         except CommandError:  # it will not run
             arguments = {}
-        name = method.__name__
-        return (name, hide_secrets(name, arguments)) if is_change(name, arguments) else None
+        declaration = get_declaration(method)
+        return (method.__name__, declaration.hide_secrets(arguments)) if declaration.is_change(arguments) else None
 
     def can_run_without_subprocess(self, name: str) -> bool:
         """Return True if the command is fast enough to run without forking."""
         method = self._find_command(name)
-        is_fast = method is not None and getattr(method, "can_run_without_subprocess", False)
-        return is_fast and not involves_peers(self._process_context, getattr(method, "__name__", ""))
+        if method is None:
+            return False
+        declaration = get_declaration(method)
+        return declaration.is_fast and not involves_peers(self._process_context, declaration)
 
     def _find_command(self, name: str) -> Callable[..., Any] | None:
         return _resolve_command(name, self._commands)
@@ -206,19 +185,29 @@ class CommandRegistry(CommandGroup):
         names = names or get_close_matches(opensips4_name, self._commands, 3, MIN_SUGGESTION_SIMILARITY)
         return f"Did you mean {' or '.join(names)}? {HELP_COMMAND_HINT}" if names else HELP_COMMAND_HINT
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="core:which",
+        parameters={"command": "List the parameters of this command instead."},
+        result="A list of names.",
+    )
     def which(self, command: str = "") -> list[Any]:
         """List all command names, including aliases, or the parameters of one command."""
         if not command:
-            return sorted({*self._commands, *map(_opensips4_name, self._commands)})
+            return sorted({*self._commands, *map(_opensips4_name, self._commands, self._commands.values())})
         method = self._find_command(command)
         if method is None:
             raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE)
         return [list(inspect.signature(method).parameters)]
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="core:help",
+        parameters={"mi_cmd": 'A command, or "statistics".'},
+        result="Texts by command, parameter or statistic.",
+    )
     def help(self, mi_cmd: str = "") -> dict[str, str]:
         """Describe all commands, or one command with its parameters and result fields.
 
@@ -226,14 +215,24 @@ class CommandRegistry(CommandGroup):
         """
         return command_help(mi_cmd)
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.THIS_NODE,
+        is_fast=True,
+        parameters={"text": "What was changed.", "outcome": "The result of that change."},
+    )
     def audit_note(self, text: str, outcome: str = "") -> str:
         """Write a line to the audit log, for a change that was made by other means than a command."""
         return "OK"  # `call_as` logs the arguments
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        fields={
+            "Policy": "The path of the policy in use.",
+            "Warnings": "One sentence per warning. They are checked twice a minute and after each reload.",
+        },
+    )
     def warnings(self) -> dict[str, Any]:
         """Show the policy in use and the current warnings, such as a setting that has no effect."""
         return {"Policy": describe_policy(self._process_context.config), "Warnings": self.warning_monitor.warnings}
@@ -261,12 +260,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
 def commands_by_topic() -> dict[str, dict[str, Callable[..., Any]]]:
     """Return the unbound method of every command, by topic and then by name."""
     return {
-        topic: {
-            name: method
-            for group in groups
-            for name, method in vars(group).items()
-            if getattr(method, "is_command", False)
-        }
+        topic: {name: method for group in groups for name, method in vars(group).items() if is_command(method)}
         for topic, groups in COMMAND_GROUPS_BY_HELP_TOPIC.items()
     }
 
@@ -285,7 +279,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         for group in groups
         for base in reversed(group.__mro__)
         for name, method in vars(base).items()
-        if getattr(method, "is_command", False)
+        if is_command(method)
     }
     if not subject:
         return {name: inspect.getdoc(method) or "" for name, method in methods.items()}
@@ -296,12 +290,13 @@ def command_help(subject: str = "") -> dict[str, str]:
     usage_words = [
         parameter.name if parameter.default is parameter.empty else f"[{parameter.name}]" for parameter in parameters
     ]
+    declaration = get_declaration(method)
     return {
         "Help": inspect.getdoc(method) or "",
         "Parameters": " ".join(usage_words) or "none",
-        **{f"  {name}": text for name, text in describe_parameters(method).items()},
-        "Result": describe_result(method.__name__),
-        **{f"  .{name}": text for name, text in describe_result_fields(method.__name__).items()},
+        **{f"  {name}": text for name, text in declaration.parameters.items()},
+        "Result": declaration.result,
+        **{f"  .{name}": text for name, text in declaration.fields.items()},
     }
 
 
@@ -321,13 +316,13 @@ def _resolve_command(name: str, commands: dict[str, Callable[..., Any]]) -> Call
     Both spellings are accepted: `dlg_list`, as before OpenSIPS 4, and `dialog:list`, as in OpenSIPS
     4.
     """
-    by_opensips4_name = {_opensips4_name(command): command for command in commands}
+    by_opensips4_name = {_opensips4_name(command, method): command for command, method in commands.items()}
     return commands.get(by_opensips4_name.get(name, name.rpartition(":")[2]))
 
 
-def _opensips4_name(name: str) -> str:
+def _opensips4_name(name: str, method: Callable[..., Any]) -> str:
     """Return a command's OpenSIPS 4 name. Commands specific to sipherd keep their names."""
     for module, part in COMMAND_PREFIX_BY_OPENSIPS_MODULE.items():
         if name.startswith(part):
             return f"{module}:{name.removeprefix(part)}"
-    return OPENSIPS4_NAME_BY_COMMAND.get(name, name)
+    return get_declaration(method).opensips4_name or name

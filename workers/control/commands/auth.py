@@ -14,9 +14,8 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     bytes_to_json_safe_str,
-    command,
-    runs_in_control_process,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import (
     clear_subscriber_cache,
@@ -36,13 +35,36 @@ _CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": 
 _UNAVAILABLE_ERROR_CODE: Final = 500
 _DB_TABLE_RELOAD_EXTRA_WAIT_S: Final = 1.0
 
+_ADDRESS_FIELDS: Final = {
+    "name": 'The partition, which is always "default".',
+    "grp": "The address group.",
+    "ip": "The IP address or network.",
+    "mask": "The prefix length of a host, or the netmask of a network.",
+    "port": "The source port; 0 matches any.",
+    "proto": "The transport, or any.",
+    "pattern": "The shell pattern that check_source_address() tests.",
+    "context_info": "The free text that check_source_address() returns.",
+}
+
 
 class AccessCommands(CommandGroup):
     """Management commands for the subscriber cache, domains, addresses and the dialplan."""
 
     # Users
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "subscribers": "Cached users.",
+            "aliases": "Cached results from the dbaliases table.",
+            "uris": "Cached results from the uri table.",
+            "absent": "Cached lookups that found nothing.",
+            "capacity": "The maximum number of cached results.",
+            "nonces": "The nonces that are tracked against replays.",
+            "nonces_capacity": "The maximum number of tracked nonces.",
+            "nonces_evicted": "Nonces that were dropped early because the table was full.",
+        },
+    )
     def auth_cache(self) -> dict[str, Any]:
         """Show the number of cached user lookups and of nonces in use."""
         tables = self._require_access_control_tables()
@@ -63,8 +85,18 @@ class AccessCommands(CommandGroup):
             "nonces_evicted": nonces.evicted_nonce_count if nonces else 0,
         }
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        parameters={"user": "The user name, without a domain.", "realm": "The digest realm."},
+        fields={
+            "user": "The user name.",
+            "realm": "The digest realm.",
+            "state": "known, or absent if the database has no such user.",
+            "age": "The seconds since the database was read.",
+            "algorithms": "The digest algorithms for which the user has a hash.",
+        },
+    )
     def auth_show(self, user: str, realm: str) -> dict[str, Any]:
         """Show the cache entry of a user, without the password and hashes."""
         cached_results = [
@@ -86,7 +118,16 @@ class AccessCommands(CommandGroup):
             "algorithms": [name for bit, name in enumerate(("MD5", "SHA-256", "SHA-512-256")) if hash_flags >> bit & 1],
         }
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        is_removal=True,
+        parameters={
+            "user": "The user name, without a domain. Without it, the whole cache is cleared.",
+            "realm": "The user's digest realm.",
+            "removed": "1 if the user was deleted.",
+        },
+    )
     def auth_drop(self, user: str = "", realm: str = "", removed: int = 0) -> str:
         """Drop the cached credentials of a user, or of all users, on every node.
 
@@ -109,12 +150,19 @@ class AccessCommands(CommandGroup):
 
     # Domains
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
     def domain_reload(self) -> str:
         """Reload the `domain` table. Workers apply it within a second of the OK."""
         return self._reload_cached_db_table(DOMAIN_CACHED_TABLE_ID)
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "name": "The domain.",
+            "attributes": "Its attrs column.",
+            "accept_subdomain": "1 if its subdomains are local too.",
+        },
+    )
     def domain_dump(self) -> dict[str, Any]:
         """List the domains in the `domain` table."""
         return {
@@ -130,29 +178,38 @@ class AccessCommands(CommandGroup):
 
     # Addresses
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        worker_message=InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES,
+        opensips4_name="permissions:address_reload",
+    )
     def address_reload(self) -> str:
         """Reload the `address` table. Workers apply it within a second of the OK."""
         return self._reload_cached_db_table(ADDRESS_CACHED_TABLE_ID)
 
-    @command
+    @command(changes=False, opensips4_name="permissions:address_dump", fields=_ADDRESS_FIELDS)
     def address_dump(self) -> dict[str, Any]:
         """List the host addresses in the `address` table."""
         return self._dump_addresses(hosts_not_subnets=True)
 
-    @command
+    @command(changes=False, opensips4_name="permissions:subnet_dump", fields=_ADDRESS_FIELDS)
     def subnet_dump(self) -> dict[str, Any]:
         """List the subnets in the `address` table."""
         return self._dump_addresses(hosts_not_subnets=False)
 
     # Dialplan
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
     def dp_reload(self) -> str:
         """Reload the `dialplan` table. Workers apply it within a second of the OK."""
         return self._reload_cached_db_table(DIALPLAN_CACHED_TABLE_ID)
 
-    @command
+    @command(
+        changes=False,
+        parameters={"dpid": "The number of the dial plan.", "input": "The number to translate."},
+        fields={"Output": "The translated number.", "ATTRIBUTES": "The attrs column of the matching rule."},
+    )
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()

@@ -23,8 +23,8 @@ from workers.control.commands.command import (
     SERVICE_UNAVAILABLE,
     CommandError,
     bytes_to_json_safe_str,
-    command,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 
@@ -67,7 +67,16 @@ class ClickToDialParty(NamedTuple):
 class B2bCommands(DialogCommandBase):
     """Management commands that start, bridge, list and end B2B sessions."""
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={
+            "dialog_id": "The call's dialog ID, db_id or Call-ID, or callid;from-tag;to-tag of one leg.",
+            "new_uri": "The SIP URI of the transfer target.",
+            "flag": "0 transfers the caller, and 1 the callee.",
+            "prov_media_uri": "The SIP URI of a media server that plays to the transferee while the target rings.",
+        },
+    )
     def b2b_bridge(self, dialog_id: str, new_uri: str, flag: int | None = None, prov_media_uri: str = "") -> str:
         """Transfer the caller of a call, or with flag=1 the callee, to `new_uri`.
 
@@ -95,7 +104,17 @@ class B2bCommands(DialogCommandBase):
         self._start_transfer(session_party.call_party, target, media_uri)
         return "OK"
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        secret="context",
+        parameters={
+            "scenario_id": 'A name, which is stored in the dialog variable "scenario".',
+            "entity1": "The party to call first, as ID,URI or ID,URI,DISPLAY-NAME.",
+            "entity2": "The party to connect it to, in the same form.",
+            "context": "Dialog variables, each as name=value.",
+        },
+    )
     def b2b_trigger_scenario(
         self, scenario_id: str, entity1: str, entity2: str, context: list[str] | None = None
     ) -> str:
@@ -114,7 +133,27 @@ class B2bCommands(DialogCommandBase):
         self._originate_call(first, second, variables)
         return "OK"
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "id": "The number of the session's first dialog.",
+            "key": "For a session, its dialog ID; for a leg, callid;from-tag;to-tag.",
+            "state": "For a session, 3 during a transfer and 4 otherwise; for a leg, always 1.",
+            "lifetime": "When the call reaches its maximum duration, as a Unix time.",
+            "scenario": "The scenario_id of b2b_trigger_scenario.",
+            "SERVERS": "The legs whose party is the caller.",
+            "CLIENTS": "The legs whose party is the callee.",
+            "BRIDGE_ENTITIES": "Both legs, the older one first.",
+            "index": "The position of the leg in BRIDGE_ENTITIES.",
+            "no": "The same as index.",
+            "type": "0 if the party is the caller of its leg, and 1 if it is the callee.",
+            "peer": "The key of the other leg.",
+            "from_uri": "The leg's From URI.",
+            "to_uri": "The leg's To URI.",
+            "db_flag": "Always 0.",
+            "disconnected": "Always 0.",
+        },
+    )
     def b2b_list(self) -> dict[str, Any]:
         """List the B2BUA sessions: bridged calls, calls being transferred, and `b2bua()` calls.
 
@@ -130,7 +169,11 @@ class B2bCommands(DialogCommandBase):
                     sessions[session_parties[0].call_party.dialog_key] = _format_session(session_parties)
         return {"Tuples": list(sessions.values())}
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={"key": "The key of a session or of a leg, as b2b_list shows it."},
+    )
     def b2b_terminate_call(self, key: str) -> str:
         """End a call and the call that is bridged to it by sending BYE on all legs."""
         self._terminate_dialog(self._find_session(key), b"")

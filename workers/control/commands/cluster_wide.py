@@ -3,42 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from workers.control.commands.command import FORBIDDEN, NOT_FOUND, SERVICE_UNAVAILABLE, CommandError
-from workers.control.commands.scopes import REMOVING_COMMANDS, SCOPE_BY_COMMAND, Scope
+from workers.control.commands.declaration import Declaration, Scope
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.peer_commands import PeerOutcome, PeerRequest, ask_peers, describe_failures
 from workers.runtime.worker_sync import refresh_caches_in_all_workers
 
-# Without these messages, the workers would find the change within a second.
-_WORKER_MESSAGE_BY_COMMAND: Final = {
-    **dict.fromkeys(("address_reload", "domain_reload", "dp_reload"), InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES),
-    **dict.fromkeys(
-        ("dr_carrier_status", "dr_reload", "ds_reload", "lb_reload", "reg_reload", "rtpengine_reload"),
-        InternalMessage.APPLY_AND_CONFIRM_GATEWAYS,
-    ),
-}
 
-
-def involves_peers(process_context: ChildProcessContext, name: str) -> bool:
+def involves_peers(process_context: ChildProcessContext, declaration: Declaration) -> bool:
     """Return True if a change by this command may have to wait for other nodes."""
-    return process_context.clusterer_mailbox is not None and SCOPE_BY_COMMAND.get(name) not in (None, Scope.THIS_NODE)
+    return process_context.clusterer_mailbox is not None and declaration.scope != Scope.THIS_NODE
 
 
 class ClusterWideChange:
     """One changing command. `pending` collects why it is not known to be in effect on some nodes."""
 
     def __init__(
-        self, process_context: ChildProcessContext, request: PeerRequest, call: Callable[[], Any], pending: list[str]
+        self,
+        process_context: ChildProcessContext,
+        declaration: Declaration,
+        request: PeerRequest,
+        call: Callable[[], Any],
+        pending: list[str],
     ) -> None:
-        self._context, self._request, self._call, self._pending = process_context, request, call, pending
-        self._scope = SCOPE_BY_COMMAND.get(request.method, Scope.THIS_NODE)
+        self._context = process_context
+        self._declaration = declaration
+        self._scope = declaration.scope
+        self._request = request
+        self._call = call
+        self._pending = pending
 
     def run(self) -> Any:
         """Run an operator's command and return its result, or raise CommandError."""
-        if not involves_peers(self._context, self._request.method):
+        if not involves_peers(self._context, self._declaration):
             return self._call()
         if self._scope == Scope.EVERY_NODE:
             return self._run_on_every_node()
@@ -61,7 +60,7 @@ class ClusterWideChange:
 
     def _run_here(self) -> Any:
         result = self._call()
-        if message := _WORKER_MESSAGE_BY_COMMAND.get(self._request.method):
+        if message := self._declaration.worker_message:
             refresh_caches_in_all_workers(self._context, message)
         return result
 
@@ -72,7 +71,8 @@ class ClusterWideChange:
         return result
 
     def _run_on_every_node(self) -> Any:
-        is_removal, result, not_found = self._request.method in REMOVING_COMMANDS, None, None
+        is_removal = self._declaration.is_removal
+        result = not_found = None
         try:
             result = self._run_here()
         except CommandError as error:

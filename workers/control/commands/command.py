@@ -1,4 +1,4 @@
-"""The basis of management commands: `@command`, parameter conversion and errors.
+"""The basis of management commands: their base class, parameter conversion and errors.
 
 Values arrive as JSON, or as text from `sipherd ctl`, and are converted to the annotated type.
 """
@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, get_args
 
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table import SharedHashTable
+from workers.control.commands.declaration import is_command
 from workers.runtime.child import ChildProcessContext
 
 INVALID_PARAMS: Final = -32_602
@@ -32,7 +33,6 @@ HELP_COMMAND_HINT: Final = "`help` lists the commands, `help NAME` explains one.
 _STRINGS_PARSED_AS_TRUE: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
 _STRINGS_PARSED_AS_FALSE: Final = {"0", "no", "n", "off", "false", ""}
 
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 ResultT = TypeVar("ResultT")
 
 
@@ -48,21 +48,6 @@ class CommandError(Exception):
         self.advice = advice
 
 
-def command(function: FunctionT) -> FunctionT:
-    """Mark a method as a management command."""
-    function.is_command = True  # type: ignore[attr-defined]
-    return function
-
-
-def runs_in_control_process(function: FunctionT) -> FunctionT:
-    """Mark a management command as fast enough to run in the control process itself.
-
-    The command must be fast at any table size. All other commands run in a forked process.
-    """
-    function.can_run_without_subprocess = True  # type: ignore[attr-defined]
-    return function
-
-
 class CommandGroup:
     """Base class for a group of related management commands."""
 
@@ -71,11 +56,7 @@ class CommandGroup:
 
     def commands(self) -> dict[str, Callable[..., Any]]:
         """Return this group's commands by name."""
-        return {
-            name: method
-            for name, method in inspect.getmembers(self, inspect.ismethod)
-            if getattr(method, "is_command", False)
-        }
+        return {name: method for name, method in inspect.getmembers(self, inspect.ismethod) if is_command(method)}
 
     def _scan_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) for every record of a shared-memory table.

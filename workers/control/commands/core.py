@@ -16,9 +16,8 @@ from workers.control.commands.command import (
     SERVICE_UNAVAILABLE,
     CommandError,
     CommandGroup,
-    command,
-    runs_in_control_process,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.control.health import collect_health_check_inputs, database_not_loaded_reason
 from workers.control.statistics import NodeStatistics
 from workers.control.task_processes import find_task_processes
@@ -36,13 +35,23 @@ class CoreCommands(CommandGroup):
         self._process_table = process_context.tables.process_table
         self._statistics = NodeStatistics(process_context)
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="core:version",
+        fields={"Server": "The program's name and version."},
+    )
     def version(self) -> dict[str, str]:
         """Show the server's name and version."""
         return {"Server": f"sipherd ({VERSION})"}
 
-    @command
+    @command(
+        changes=False,
+        parameters={
+            "file": "The name of an empty file in `runtime_dir` that the program has open.",
+            "version": "The program's version, which must be the server's.",
+        },
+    )
     def explain_state(self, file: str, version: str) -> str:
         """Pass the running policy, settings and call counts to `sipherd explain`. Only that program can use it."""
         path = self._process_context.config.node.runtime_dir / file
@@ -53,8 +62,16 @@ class CoreCommands(CommandGroup):
         write_memory_state(self._process_context, path)
         return "OK"
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="core:uptime",
+        fields={
+            "Now": "The node's local time.",
+            "Up since": "When the supervisor started.",
+            "Up time": "The seconds since then.",
+        },
+    )
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
         if reason := database_not_loaded_reason(collect_health_check_inputs(self._process_context.tables)):
@@ -62,8 +79,25 @@ class CoreCommands(CommandGroup):
         now, started_at = int(time.time()), self._process_table.read_row(0).started_at
         return {"Now": time.ctime(now), "Up since": time.ctime(started_at), "Up time": f"{now - started_at} [sec]"}
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="core:ps",
+        fields={
+            "Tasks": "The processes of the policy's tasks, if it has any. They have only PID and Type.",
+            "ID": "The process' row in the process table.",
+            "PID": "The process ID.",
+            "Type": "Its role, such as udp, storage or clusterer.",
+            "Started": "When it started, as a Unix time.",
+            "Starts": "How often this row has been started. More than 1 means a crash or a replacement.",
+            "Edition": "The configuration revision that it uses. Each reload increases it.",
+            "Version": "The version of sipherd that it runs.",
+            "Folder": "The directory of the program that it runs.",
+            "Generation": "For a UDP worker: the set of workers that it belongs to.",
+            "State": "For a UDP worker: beginning, ready, serving, draining or empty.",
+            "Calls": "For a draining worker: the calls that it still has to finish.",
+        },
+    )
     def ps(self) -> dict[str, list[dict[str, Any]]]:
         """List the processes of this node."""
         tasks = [{"PID": pid, "Type": role} for pid, role in find_task_processes(self._process_table.read_row(0).pid)]
@@ -99,8 +133,22 @@ class CoreCommands(CommandGroup):
         fields = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
         return {**fields, "Calls": worker_table.active_calls(worker_index)} if phase is WorkerPhase.DRAINING else fields
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes="level",
+        scope=Scope.THIS_NODE,
+        is_fast=True,
+        opensips4_name="core:log_level",
+        parameters={
+            "level": "error, warning, notice, info, debug, or OpenSIPS' number from -1 to 4.",
+            "pid": "Only this process.",
+        },
+        fields={
+            "PID": "The process ID.",
+            "Type": "The process' role.",
+            "Log level": "Its level: -1 error, 1 warning, 2 notice, 3 info, 4 debug.",
+            "New global log level": "The level that all processes now have.",
+        },
+    )
     def log_level(self, level: str = "", pid: int = 0) -> dict[str, Any]:
         """Show or set the log level of all processes, or of the process `pid`."""
         rows = [row for row in self._process_table.occupied_rows() if pid in {0, row.pid}]
@@ -122,8 +170,12 @@ class CoreCommands(CommandGroup):
             "Type": row.role,
         }
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="statistics:get",
+        result="The value of each statistic, by name. `help statistics` explains them.",
+    )
     def get_statistics(self, statistics: list[str]) -> dict[str, int]:
         """Show statistics, selected by "all", by "group:" or by name."""
         values = self._statistics.select_values(statistics)
@@ -131,14 +183,17 @@ class CoreCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
         return values
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="statistics:list",
+        result="The type of each statistic, by name.",
+    )
     def list_statistics(self, statistics: list[str] | None = None) -> dict[str, str]:
         """List statistics with their type: incremental (counter) or non-incremental (gauge)."""
         return self._statistics.metric_type_by_statistic(statistics or ["all"])
 
-    @runs_in_control_process
-    @command
+    @command(changes=True, scope=Scope.THIS_NODE, is_fast=True, opensips4_name="statistics:reset")
     def reset_statistics(self, statistics: list[str]) -> str:
         """Reset the given counters to zero."""
         if not self._statistics.reset(statistics):
@@ -161,7 +216,18 @@ def _parse_log_level(level: str) -> int:
 class ConnectionCommands(CommandGroup):
     """Management commands for TCP, TLS and WebSocket connections."""
 
-    @command
+    @command(
+        changes=False,
+        parameters={"transport": "Only tcp, tls, ws or wss."},
+        fields={
+            "flow": "The connection's ID, for streams_close.",
+            "transport": "Its transport.",
+            "address": "The peer's address and port.",
+            "opened": "When it was opened, as a Unix time.",
+            "registered": "Whether a phone has registered over it.",
+            "ours": "Whether this server opened it.",
+        },
+    )
     def streams_list(self, transport: str = "") -> list[dict[str, Any]]:
         """List the open TCP, TLS and WebSocket connections, optionally of one transport."""
         transport_name = transport.lower().encode()
@@ -185,8 +251,12 @@ class ConnectionCommands(CommandGroup):
             if transport_name in (b"", TRANSPORT_NAMES[flow.transport])
         ]
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.THIS_NODE,
+        is_fast=True,
+        parameters={"flow": "The connection's ID, as streams_list shows it."},
+    )
     def streams_close(self, flow: str) -> str:
         """Close the connection with the given flow ID, as shown by streams_list."""
         streams = self._process_context.stream_tables

@@ -18,11 +18,41 @@ from proxy.registrar.binding import decode_bindings
 from proxy.shm.event_ring import normalize_search_term
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
-from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, bytes_to_json_safe_str, command
+from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, bytes_to_json_safe_str
+from workers.control.commands.declaration import Scope, command
 from workers.control.commands.dialog_base import DIALOGS_DISABLED_MESSAGE, DialogCommandBase
 
 _NO_DIALOG_MESSAGE: Final = "No such dialog"
 _NO_PROFILE_MESSAGE: Final = "Profile not found"
+
+_DIALOG_FIELDS: Final = {
+    "count": "The number of dialogs.",
+    "ID": "The dialog ID.",
+    "db_id": "The dlg_id of its row in the dialog table.",
+    "state": "1 INVITE sent, 2 early, 3 answered but not acknowledged, 4 confirmed, 5 ended.",
+    "user_flags": "OpenSIPS' dialog flags, in hexadecimal.",
+    "timestart": "When the call was answered, as a Unix time; 0 before that.",
+    "datestart": "The same as local time.",
+    "timeout": "When the call reaches its maximum duration, as a Unix time.",
+    "dateout": "The same as local time.",
+    "callid": "The Call-ID.",
+    "from_uri": "The caller's URI.",
+    "to_uri": "The callee's URI.",
+    "caller_tag": "The From tag.",
+    "callee_tag": "The To tag. CALLEES has one entry for each branch that has responded.",
+    "caller_contact": "The caller's Contact.",
+    "callee_contact": "The callee's Contact.",
+    "caller_cseq": "The CSeq number of the caller's latest request.",
+    "callee_cseq": "The CSeq number of the callee's latest request.",
+    "caller_route_set": "The route set towards the caller.",
+    "callee_route_set": "The route set towards the callee.",
+    "caller_bind_addr": "The listener that the caller uses.",
+    "callee_bind_addr": "The listener that the callee uses.",
+    "caller_sdp": "The caller's SDP, if it is stored.",
+    "callee_sdp": "The callee's SDP, if it is stored.",
+    "caller_sent_sdp": "The same as caller_sdp.",
+    "callee_sent_sdp": "The same as callee_sdp.",
+}
 
 
 def _format_dialog(record: DialogRecord) -> dict[str, Any]:
@@ -115,17 +145,39 @@ def _format_date(seconds: int) -> str:
 class DialogCommands(DialogCommandBase):
     """Management commands for the dialog table and dialog profiles."""
 
-    @command
+    @command(
+        changes=False,
+        parameters={
+            "callid": "Show only the dialog with this Call-ID.",
+            "from_tag": "The caller's tag, if several dialogs have that Call-ID.",
+        },
+        fields=_DIALOG_FIELDS,
+    )
     def dlg_list(self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List dialogs: all, `counter` of them starting at `index`, or the one with a given Call-ID."""
         return self._list_dialogs(callid, from_tag, index, counter, _format_dialog)
 
-    @command
+    @command(
+        changes=False,
+        parameters={
+            "callid": "Show only the dialog with this Call-ID.",
+            "from_tag": "The caller's tag, if several dialogs have that Call-ID.",
+        },
+        fields={
+            "values": "The dialog variables.",
+            "profiles": "The profiles that count the call, each with its value.",
+            **_DIALOG_FIELDS,
+        },
+    )
     def dlg_list_ctx(self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List dialogs with their variables and profiles, including those that have just ended."""
         return self._list_dialogs(callid, from_tag, index, counter, _format_dialog_with_context, include_ended=True)
 
-    @command
+    @command(
+        changes=False,
+        parameters={"about": "An AoR, a number, an IP address or a Call-ID."},
+        fields={"account": "The authenticated caller.", **_DIALOG_FIELDS},
+    )
     def dlg_find(self, about: str) -> dict[str, Any]:
         """Find dialogs by AoR, number, IP address or Call-ID."""
         search_bytes, dialogs = about.strip().encode(), []
@@ -137,7 +189,15 @@ class DialogCommands(DialogCommandBase):
                     dialogs.append(_format_dialog(record) | {"account": bytes_to_json_safe_str(dialog.account)})
         return {"Dialogs": dialogs}
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        secret="extra_hdrs",
+        parameters={
+            "dialog_id": "The dialog's ID, db_id or Call-ID.",
+            "extra_hdrs": "Header lines for the BYE, separated by \\r\\n.",
+        },
+    )
     def dlg_end_dlg(self, dialog_id: str, extra_hdrs: str = "") -> str:
         """End a call, given by dialog ID, db_id or Call-ID: send BYE to both parties, or CANCEL if
         it is still ringing.
@@ -150,7 +210,17 @@ class DialogCommands(DialogCommandBase):
         self._terminate_dialog(self._require_dialog(dialog_id), headers.encode())
         return "OK"
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="dialog:profile_get_size",
+        fields={
+            "name": "The profile.",
+            "value": "The value that was asked for.",
+            "count": "The number of calls.",
+            "shared": "Always no.",
+            "replicated": "Whether the calls of other nodes are counted too.",
+        },
+    )
     def profile_get_size(self, profile: str, value: str = "") -> dict[str, Any]:
         """Count the dialogs in a profile, in total or for one value."""
         tracker = self._require_dialog_tracker()
@@ -163,7 +233,11 @@ class DialogCommands(DialogCommandBase):
         common_fields = {"shared": "no", "replicated": "yes" if is_replicated else "no"}
         return {"Profile": {**result, **common_fields}}
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="dialog:profile_get_values",
+        fields={"value": "The value.", "count": "The number of calls with it."},
+    )
     def profile_get_values(self, profile: str) -> list[dict[str, Any]]:
         """List the values of a profile with the number of dialogs for each."""
         tracker = self._require_dialog_tracker()
@@ -172,13 +246,24 @@ class DialogCommands(DialogCommandBase):
         )
         return [{"value": bytes_to_json_safe_str(value) or None, "count": size} for value, size in counts]
 
-    @command
+    @command(changes=False, opensips4_name="dialog:profile_list_dlgs", fields=_DIALOG_FIELDS)
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
         """List the dialogs in a profile."""
         dialogs = [_format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)]
         return {"Dialogs": dialogs}
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "pres_uri": "The watched user.",
+            "watcher": "The subscriber.",
+            "event": "The event package: dialog for BLF, or presence.",
+            "expires": "The seconds until the subscription expires.",
+            "contact": "The subscriber's Contact.",
+            "callid": "The Call-ID of the subscription.",
+            "node": "The node that accepted it.",
+        },
+    )
     def subscriptions_list(self, aor: str = "") -> dict[str, Any]:
         """List BLF and presence subscriptions: all, or those that watch one AoR (user@domain)."""
         table, now = self._process_context.tables.subscriptions, int(time.time())
@@ -191,7 +276,11 @@ class DialogCommands(DialogCommandBase):
                 subscriptions += _format_watchers(watched_key, payload, now)
         return {"Subscriptions": subscriptions}
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="dialog:list_all_profiles",
+        fields={"name": "The profile.", "has value": "Whether it counts calls per value."},
+    )
     def list_all_profiles(self) -> dict[str, Any]:
         """List the dialog profiles."""
         config = self._process_context.config
@@ -202,7 +291,7 @@ class DialogCommands(DialogCommandBase):
         profiles = [(bytes_to_json_safe_str(name), has_value) for name, has_value in names.items()]
         return {"Profiles": [{"name": name, "has value": t} for name, t in profiles if name in configured]}
 
-    @command
+    @command(changes=True, scope=Scope.ACTIVE_NODE, opensips4_name="dialog:profile_end_dlgs")
     def profile_end_dlgs(self, profile: str, value: str = "") -> str:
         """End all calls in a profile."""
         for dialog in self._profile_members(profile, value):
@@ -210,7 +299,16 @@ class DialogCommands(DialogCommandBase):
             self._process_context.heartbeat()
         return "OK"
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        secret="dlg_val_value",
+        parameters={
+            "dlg_val_name": "The name of the variable.",
+            "dlg_val_value": "Its new value.",
+            "DID": "The dialogs, each by ID, db_id or Call-ID.",
+        },
+    )
     def dlg_push_var(self, dlg_val_name: str, dlg_val_value: str, DID: list[str]) -> str:
         """Set a variable in one or more dialogs. DID lists them by dialog ID, db_id or Call-ID."""
         if not dlg_val_name or not DID:
@@ -221,7 +319,11 @@ class DialogCommands(DialogCommandBase):
                 raise CommandError(INVALID_PARAMS, "The variable does not fit into the dialog")
         return "OK"
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={"clear_values": "First remove the dialog from the profile's other values."},
+    )
     def dlg_set_profile(self, dlg_id: str, profile: str, value: str = "", clear_values: bool = False) -> str:
         """Add a dialog to a profile, ignoring limits. clear_values first removes it from the profile's other values."""
         dialog = self._require_dialog(dlg_id)
@@ -238,7 +340,7 @@ class DialogCommands(DialogCommandBase):
             raise CommandError(INVALID_PARAMS, "The dialog could not be added to the profile")
         return "OK"
 
-    @command
+    @command(changes=True, scope=Scope.ACTIVE_NODE)
     def dlg_unset_profile(self, dlg_id: str, profile: str, value: str = "") -> str:
         """Remove a dialog from a profile."""
         dialog = self._require_dialog(dlg_id)

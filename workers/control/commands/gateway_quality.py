@@ -6,7 +6,8 @@ import time
 from collections import Counter
 from typing import Any, Final
 
-from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, bytes_to_json_safe_str, command
+from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, bytes_to_json_safe_str
+from workers.control.commands.declaration import command
 from workers.control.commands.gateways import GatewayTableCommands
 from workers.runtime import gateway_quality as quality
 from workers.runtime.metric_samples import DAY_S, HOUR_S
@@ -18,7 +19,26 @@ _LISTED_FAILURES: Final = 3
 class GatewayQualityCommands(GatewayTableCommands):
     """Management commands that read the call totals per gateway and hour."""
 
-    @command
+    @command(
+        changes=False,
+        parameters={
+            "gateway": "Show only this gateway, and its hours.",
+            "hours": "The number of hours, including the current one; at most 24.",
+            "hourly": "Show the hours of all gateways.",
+        },
+        fields={
+            "Gateways": "The totals of each gateway that has had calls.",
+            "Hours": "The same for each hour with calls, newest first.",
+            "since": "The start of the period or hour, as a Unix time.",
+            "name": "The gateway's name.",
+            "attempts": "Calls that were sent to it.",
+            "answered": "Calls that it answered.",
+            "asr_percent": "The answer-seizure ratio (ASR).",
+            "acd_seconds": "The average duration of the calls that have ended (ACD).",
+            "pdd_ms": "The average time from INVITE to ringing or answer (PDD).",
+            "failures": "The three commonest status codes with their counts; timeout means no final response.",
+        },
+    )
     def gateway_quality(self, gateway: str = "", hours: int = _MAX_HOURS, hourly: bool = False) -> dict[str, Any]:
         """Show attempts, ASR, ACD, PDD and the commonest failures of the gateways, for the whole cluster."""
         if not 1 <= hours <= _MAX_HOURS:

@@ -46,9 +46,9 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     bytes_to_json_safe_str,
-    command,
     convert_parameter,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     DISPATCHER_TABLE,
@@ -60,6 +60,7 @@ from workers.runtime.gateways import (
     sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
+from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.storage_client import mailbox_for_storage_queries
 from workers.system.clocks import wall_ms
 
@@ -125,7 +126,30 @@ class GatewayTableCommands(CommandGroup):
 class GatewayCommands(GatewayTableCommands):
     """Management commands for gateways, carriers, routing rules and trunk registrations."""
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "name": "The gateway's name.",
+            "uri": "Its SIP URI.",
+            "enabled": "False if an operator has disabled it.",
+            "up": "False if it fails its health checks or calls.",
+            "reason": "Why it is down.",
+            "since": "When it last went down or came up, as a Unix time.",
+            "rests_seconds": "The seconds for which it gets no calls because it sent Retry-After.",
+            "calls": "Its concurrent calls.",
+            "most_calls": "Its concurrent call limit.",
+            "share": "This node's present quota of that limit, in a cluster.",
+            "per_second": "Its limit of calls per second.",
+            "tried": "Calls that this node has sent to it since its start; see also gateway_quality.",
+            "answered": "Calls that it answered.",
+            "unheard": "Requests to which it sent no response in time.",
+            "refused_full": "Calls that skipped it because of its concurrent call limit.",
+            "refused_too_fast": "Calls that skipped it because of its limit of calls per second.",
+            "post_dial_delay_ms": "The mean time from INVITE to ringing or answer (PDD).",
+            "failures": "Its failure responses, counted by status code.",
+            "other_sites": "Whether it is up or down as seen from each other site.",
+        },
+    )
     def gateway_list(self) -> dict[str, Any]:
         """List all gateways with their state, concurrent calls and call statistics."""
         state_by_site = self._states_at_other_sites()
@@ -137,7 +161,22 @@ class GatewayCommands(GatewayTableCommands):
 
     # -- dispatcher ---------------------------------------------------------------------------
 
-    @command
+    @command(
+        changes=False,
+        parameters={"full": "Also show weight, priority and description."},
+        fields={
+            "name": "The partition.",
+            "id": "The name of the set, or its setid in the dispatcher table.",
+            "URI": "The gateway's SIP URI.",
+            "state": "Active, Probing if it is down, or Inactive if an operator has disabled it.",
+            "first_hit_counter": "Calls that were sent to it.",
+            "socket": "The listener from which it is called.",
+            "attr": "Its attrs.",
+            "weight": "Its weight.",
+            "priority": "Its priority.",
+            "description": "Its description.",
+        },
+    )
     def ds_list(self, full: bool = False, partition: str = "") -> dict[str, Any]:
         """List the gateway sets with each gateway's state. `full` adds weights and priorities."""
         sets = [
@@ -149,7 +188,15 @@ class GatewayCommands(GatewayTableCommands):
         ]
         return {"PARTITIONS": [{"name": partition or "default", "SETS": sets}]}
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        parameters={
+            "state": "a (active) or p (probing) enables the gateway, and i (inactive) disables it.",
+            "group": "The name of the set, or its setid.",
+            "address": "The gateway's URI or name.",
+        },
+    )
     def ds_set_state(self, state: str, group: str, address: str) -> str:
         """Enable (a: active, p: probing) or disable (i: inactive) a gateway by URI or name."""
         enabled = _IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
@@ -162,14 +209,27 @@ class GatewayCommands(GatewayTableCommands):
                     return "OK"
         raise CommandError(NOT_FOUND, "destination not found")
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
     def ds_reload(self, partition: str = "", inherit_state: bool = True) -> str:
         """Reload the gateway tables from the database, preserving states and call counts."""
         return self._reload_gateways(inherit_state)
 
     # -- load_balancer ------------------------------------------------------------------------
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "uri": "The gateway's SIP URI.",
+            "id": "Its id in the load_balancer table, or its name.",
+            "group": "Its group_id, or the name of its set.",
+            "enabled": "Whether it is enabled and up.",
+            "auto-reenable": "Whether health checks bring it back after a failure.",
+            "name": "The name of a resource.",
+            "max": "The resource's concurrent call limit.",
+            "load": "Its concurrent calls.",
+            "attrs": "The gateway's attrs.",
+        },
+    )
     def lb_list(self) -> dict[str, Any]:
         """List the gateways that have a limit on concurrent calls, with their current load."""
         groups = self._gateway_sets()
@@ -189,7 +249,12 @@ class GatewayCommands(GatewayTableCommands):
         ]
         return {"Destinations": destinations}
 
-    @command
+    @command(
+        changes="new_status",
+        scope=Scope.EVERY_NODE,
+        parameters={"new_status": "1 enables the gateway, and 0 disables it."},
+        fields={"enable": "Whether it is enabled and up.", "attrs": "Its attrs."},
+    )
     def lb_status(self, destination_id: str, new_status: str = "") -> Any:
         """Show whether a gateway is both enabled and up, or enable (1) or disable (0) it."""
         entry = self._find_lb_destination(destination_id)
@@ -198,7 +263,14 @@ class GatewayCommands(GatewayTableCommands):
             return "OK"
         return {"enable": _yes_or_no(self._is_usable(entry)), **_format_attrs(entry, "attrs")}
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        parameters={
+            "res_name": "The name of the resource, as lb_list shows it.",
+            "new_capacity": "The new concurrent call limit.",
+        },
+    )
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
         """Change a gateway's limit on concurrent calls on this node until the next lb_reload."""
         entry = self._find_lb_destination(destination_id)
@@ -217,7 +289,7 @@ class GatewayCommands(GatewayTableCommands):
         self._state_table.write_u32(self._state_row(entry), CALL_LIMIT_OVERRIDE_FIELD, min(capacities.values()) + 1)
         return "OK"
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
     def lb_reload(self) -> str:
         """Reload the gateway tables from the database, preserving states and call counts."""
         result = self._reload_gateways()
@@ -230,7 +302,17 @@ class GatewayCommands(GatewayTableCommands):
 
     # -- drouting -----------------------------------------------------------------------------
 
-    @command
+    @command(
+        changes="status",
+        scope=Scope.EVERY_NODE,
+        parameters={"gw_id": "The gateway's name (gwid).", "status": "1 or 2 enables the gateway, and 0 disables it."},
+        fields={
+            "ID": "The gateway's name.",
+            "IP": "Its address.",
+            "ATTRS": "Its attrs.",
+            "State": 'Active; Probing or Inactive if it is down, with or without health checks; or "Disabled MI".',
+        },
+    )
     def dr_gw_status(self, gw_id: str = "", status: str = "", partition_name: str = "") -> Any:
         """Show the state of all gateways or of one, or enable (1 or 2) or disable (0) one."""
         if not gw_id:
@@ -252,12 +334,12 @@ class GatewayCommands(GatewayTableCommands):
                 return {**_format_attrs(entry, "ATTRS"), "State": self._drouting_state(entry)}
         raise CommandError(NOT_FOUND, "GW ID not found")
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
     def dr_reload(self, partition_name: str = "", inherit_state: bool = True) -> str:
         """Reload the gateway and routing tables from the database, preserving states and call counts."""
         return self._reload_gateways(inherit_state)
 
-    @command
+    @command(changes=False, fields={"Date": "When the tables were last read."})
     def dr_reload_status(self, partition_name: str = "") -> dict[str, str]:
         """Show when the routing tables were last loaded."""
         self._gateway_sets()
@@ -265,7 +347,16 @@ class GatewayCommands(GatewayTableCommands):
             raise CommandError(NOT_FOUND, "No Data available yet")
         return {"Date": time.ctime(self._gateway_definitions.data_from_database["read_at"])}
 
-    @command
+    @command(
+        changes=False,
+        parameters={"number": "The dialled number.", "group_id": "The rule group."},
+        fields={
+            "Matched Prefix": "The longest prefix that has a rule.",
+            "GATEWAY": "A gateway of that rule.",
+            "CARRIER": "A carrier of that rule.",
+            "ATTRS": "The rule's attrs.",
+        },
+    )
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
         """Show the prefix and the gateways that a number would currently be routed by."""
         match = self._require_dynamic_router().find_rule(number, group_id)
@@ -278,7 +369,20 @@ class GatewayCommands(GatewayTableCommands):
         result = {"Matched Prefix": prefix, "GW List": gateway_list}
         return result | ({"ATTRS": rule.attrs} if rule.attrs else {})
 
-    @command
+    @command(
+        changes="status",
+        scope=Scope.EVERY_NODE,
+        worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS,
+        parameters={
+            "carrier_id": "The carrier's name (carrierid).",
+            "status": "1 enables the carrier, and 0 disables it.",
+        },
+        fields={
+            "ID": "The carrier's name.",
+            "ATTRS": "Its attrs.",
+            "Enabled": "Whether it is used.",
+        },
+    )
     def dr_carrier_status(self, carrier_id: str = "", status: str = "", partition_name: str = "") -> Any:
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._require_dynamic_router().carriers
@@ -305,14 +409,31 @@ class GatewayCommands(GatewayTableCommands):
 
     # -- uac_registrant -----------------------------------------------------------------------
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "AOR": "The address of record that this server registers.",
+            "expires": "The requested lifetime in seconds.",
+            "state": "OpenSIPS' name for the state, such as REGISTERED_STATE or WRONG_CREDENTIALS_STATE.",
+            "enabled": "no if an operator has disabled the gateway.",
+            "last_register_sent": "When the last REGISTER was sent.",
+            "registration_t_out": "When the registration expires.",
+            "registrar": "The registrar's URI.",
+            "binding": "The Contact URI.",
+            "binding_params": "The Contact header parameters.",
+            "third_party_registrant": "The From URI, if it is not the AoR.",
+            "proxy": "The outbound proxy.",
+            "socket": "The listener that sends the REGISTER.",
+            "shtag": "The sharing tag whose active node registers.",
+        },
+    )
     def reg_list(self, aor: str = "", contact: str = "", registrar: str = "") -> dict[str, Any]:
         """List all outbound registrations at carriers, or one of them, with their state."""
         if aor or contact or registrar:
             return {"Registrant": self._format_registrant(self._find_registrant(aor, contact, registrar))}
         return {"Records": [self._format_registrant(registrant) for registrant in self._gateways_with_registration()]}
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
     def reg_reload(self, aor: str = "", contact: str = "", registrar: str = "") -> str:
         """Reload the outbound registration accounts. Changed accounts register immediately."""
         result = self._reload_gateways()
@@ -320,19 +441,19 @@ class GatewayCommands(GatewayTableCommands):
             self._find_registrant(aor, contact, registrar, "No such registrant in database")
         return result
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE)
     def reg_enable(self, aor: str, contact: str, registrar: str) -> str:
         """Enable a gateway and register with it."""
         self._set_enabled(self._find_registrant(aor, contact, registrar), True)
         return "OK"
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE)
     def reg_disable(self, aor: str, contact: str, registrar: str) -> str:
         """Disable a gateway and unregister from it."""
         self._set_enabled(self._find_registrant(aor, contact, registrar), False)
         return "OK"
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE)
     def reg_force_register(self, aor: str, contact: str, registrar: str) -> str:
         """Refresh an outbound registration now, regardless of its remaining time."""
         row = self._state_row(self._find_registrant(aor, contact, registrar))

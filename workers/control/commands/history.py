@@ -27,7 +27,8 @@ from proxy.shm.history import (
 )
 from proxy.sip.address import parse_hostport_with_uri_params
 from proxy.sip.uri import parse_uri
-from workers.control.commands.command import NOT_FOUND, CommandError, bytes_to_json_safe_str, command
+from workers.control.commands.command import NOT_FOUND, CommandError, bytes_to_json_safe_str
+from workers.control.commands.declaration import command
 from workers.control.commands.gateways import GatewayTableCommands
 from workers.control.commands.location import decode_bindings_without_tombstones
 from workers.control.event_text import (
@@ -73,7 +74,44 @@ class HistoryCommands(GatewayTableCommands):
     it.
     """
 
-    @command
+    @command(
+        changes=False,
+        parameters={
+            "about": "An AoR, a number, an IP address, a Call-ID, a gateway or a node.",
+            "count": "The maximum number of events, up to 1,000.",
+            "full": "Also return the fields of each event, for programs.",
+        },
+        fields={
+            "time": "When the event last happened, as local time.",
+            "event": "The event, in one sentence.",
+            "cause": "The cause of a failure, as in the log, CDRs and metrics; see docs/trouble.md.",
+            "remedies": "The likely remedy for each cause that is listed.",
+            "begins": "The time of the oldest event in the history.",
+            "perhaps": "The AoRs and numbers that match, if there are several.",
+            "kind": "With full: the type of the event.",
+            "at_ms": "With full: when it first happened, as a Unix time in milliseconds.",
+            "times": "With full: how often it happened.",
+            "until_s": "With full: the seconds from the first time to the last.",
+            "who": "With full: the user, or the caller.",
+            "other": "With full: the callee.",
+            "account": "With full: the authenticated caller, if that is not the same as who.",
+            "source": "With full: the source address.",
+            "call_id": "With full: the Call-ID.",
+            "code": "With full: the status code.",
+            "phrase": "With full: the reason phrase, or a phone's User-Agent.",
+            "refuser": "With full: the source of a rejection, as refused_by in CDRs.",
+            "details": "With full: the Reason and Warning headers of a failure response.",
+            "reason": "With full: why the call ended, as in CDRs.",
+            "hangup_reason": "With full: the Reason header of the BYE or CANCEL.",
+            "failed_attempts": "With full: the branches that failed, as in CDRs.",
+            "media": "With full: the call quality, as in CDRs.",
+            "gateways": "With full: the gateways that were tried.",
+            "number": "With full: the number as it was sent on.",
+            "duration_ms": "With full: the duration of a call or a ban.",
+            "transferred_by": "With full: the transferor.",
+            "node": "With full: the node.",
+        },
+    )
     def history(self, about: str, count: int = _DEFAULT_EVENT_COUNT, full: bool = False) -> dict[str, Any]:
         """Show the recent events of an AoR, number, IP address, Call-ID, gateway or node."""
         history, events = self._open_history(), []
@@ -110,7 +148,22 @@ class HistoryCommands(GatewayTableCommands):
 
         return has_events(f"{about} {count}") and (count > MAX_LISTED_EVENTS or not has_events(about))
 
-    @command
+    @command(
+        changes=False,
+        parameters={"about": "List only the AoRs that contain this text.", "count": "The maximum number of phones."},
+        fields={
+            "rejected": "The number of phones whose registration failed for a cause other than a wrong password.",
+            "there": "The number of phones that are registered and reachable.",
+            "asleep": "The number of phones that only a push notification can reach.",
+            "gone": "The number of phones that are unreachable or no longer registered.",
+            "wrong password": "The number of phones whose last REGISTER had a wrong password.",
+            "phone": "The address of record.",
+            "state": "One of those five states.",
+            "since": "Since when it has been in that state.",
+            "from": "Its source address.",
+            "agent": "Its User-Agent.",
+        },
+    )
     def phone_list(self, about: str = "", count: int = 200) -> dict[str, Any]:
         """List phones by state: "wrong password", "rejected" (for another cause), "gone" (unreachable or
         unregistered), "asleep" (reachable by push) or "there" (online). `about` filters by part of the AoR.

@@ -15,9 +15,8 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     bytes_to_json_safe_str,
-    command,
-    runs_in_control_process,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import monotonic_ms
@@ -33,7 +32,20 @@ class LimitCommands(CommandGroup):
         self._pipes = process_context.tables.rate_limits
         self._source_bans = process_context.tables.flood_sources
 
-    @command
+    @command(
+        changes=False,
+        parameters={
+            "filter": "List only the pipes whose names match this shell pattern.",
+            "filter_out": "Leave out the pipes whose names match this shell pattern.",
+        },
+        fields={
+            "id": "The name of the rate limit.",
+            "algorithm": "Its algorithm.",
+            "limit": "Its limit.",
+            "counter": "The requests that it has admitted in the present interval.",
+            "drop_rate": "The highest drop rate that any pipe has at present.",
+        },
+    )
     def rl_list(self, pipe: str = "", filter: str = "", filter_out: str = "") -> dict[str, Any]:
         """List the rate limit pipes: all, one, or those that match `filter` or do not match
         `filter_out` (patterns such as trunk*).
@@ -53,7 +65,22 @@ class LimitCommands(CommandGroup):
         ]
         return {"Pipes": [_format_pipe(item) for item in selected], "drop_rate": drop_rate}
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "Pipe": "The name of the rate limit.",
+            "Algorithm": "Its algorithm.",
+            "Counter": "The requests that this node has admitted in the present interval.",
+            "MachineID": "The ID of another node.",
+            "NodeCounter": "The requests that that node has admitted.",
+            "Total": "The sum over all nodes.",
+            "Index": "For the SBT algorithm: the position of a bucket in the sliding window.",
+            "Count": "The requests in that bucket.",
+            "Window Size": "The number of buckets.",
+            "Bucket Total": "The requests in all buckets.",
+            "Status": "Always OK.",
+        },
+    )
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
         """Show a pipe with its sliding window and the counters of the other nodes."""
         dump = rate_limit_admin.dump_rate_limiter(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
@@ -77,15 +104,23 @@ class LimitCommands(CommandGroup):
             "Total": dump.snapshot.admitted_count + sum(dump.counts_by_peer.values()),
         }
 
-    @command
+    @command(changes=True, scope=Scope.EVERY_NODE, is_removal=True)
     def rl_reset_pipe(self, pipe: str) -> str:
         """Reset a pipe's counter to zero."""
         if not rate_limit_admin.reset_rate_limiter(self._pipes, _encode_pipe_name(pipe)):
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         return "OK"
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        is_fast=True,
+        parameters={
+            "ki": "The integral gain.",
+            "kp": "The proportional gain.",
+            "kd": "The derivative gain.",
+        },
+    )
     def rl_set_pid(self, ki: str, kp: str, kd: str) -> str:
         """Set the PID controller gains of FEEDBACK pipes until the next restart."""
         try:
@@ -97,20 +132,32 @@ class LimitCommands(CommandGroup):
         rate_limit_admin.set_pid_controller_gains(self._pipes, gains)
         return "OK"
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        fields={
+            "ki": "The integral gain.",
+            "kp": "The proportional gain.",
+            "kd": "The derivative gain.",
+        },
+    )
     def rl_get_pid(self) -> dict[str, float]:
         """Show the PID controller gains of FEEDBACK pipes."""
         return rate_limit_admin.get_pid_controller_gains(self._pipes)._asdict()
 
-    @command
+    @command(changes=False, fields={"IPs": "The banned addresses."})
     def pike_list(self) -> dict[str, list[str]]:
         """List the banned source addresses."""
         banned = [] if self._source_bans is None else self._source_bans.list_bans(monotonic_ms())
         return {"IPs": [format_source_key(source) for source, _ in sorted(banned)]}
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        is_removal=True,
+        is_fast=True,
+        parameters={"ip": "The address, as pike_list shows it."},
+    )
     def pike_rm(self, ip: str) -> str:
         """Unban a source address. A ban by the policy or for wrong passwords is lifted on all nodes."""
         try:

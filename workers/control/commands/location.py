@@ -24,9 +24,8 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     bytes_to_json_safe_str,
-    command,
-    runs_in_control_process,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.child import ChildProcessContext
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.system.clocks import wall_ms
@@ -39,6 +38,26 @@ _MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> FIRST_USER_DEFINED_FLAG_BIT) - 1
 
 _URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
+_CONTACT_FIELDS: Final = {
+    "AOR": "The address of record.",
+    "Contact": "The registered URI.",
+    "ContactID": "The contact_id of its row in the location table.",
+    "Expires": 'The seconds until it expires, "permanent" or "expired".',
+    "Q": "Its preference from 0 to 1; empty if the REGISTER had none.",
+    "Callid": "The Call-ID of the REGISTER.",
+    "Cseq": "The CSeq number of the REGISTER.",
+    "User-agent": "The User-Agent header of the REGISTER.",
+    "Received": "The source address to which requests are sent, for a contact behind NAT or on a connection.",
+    "Path": "The Path header of the REGISTER.",
+    "State": "Always CS_NEW.",
+    "Flags": "The flags that ul_add has set.",
+    "Cflags": "NAT if the contact is behind NAT.",
+    "Socket": "The listener that received the REGISTER.",
+    "Methods": "The methods in its Allow header, as OpenSIPS' bit mask. A terminal shows their names.",
+    "Since": "Since when the contact has been registered without a gap.",
+    "SIP_instance": "Its +sip.instance parameter.",
+}
+
 
 class LocationCommands(CommandGroup):
     """Management commands for the location table (registered contacts)."""
@@ -48,7 +67,16 @@ class LocationCommands(CommandGroup):
         self._table = process_context.tables.location
         self._location_editor = LocationEditor(self._table, build_registrar_rules(process_context), HybridClock())
 
-    @command
+    @command(
+        changes=False,
+        parameters={"brief": "List only the AoRs, without their contacts."},
+        fields={
+            "count": "The total number of AoRs, if index or counter is given.",
+            "name": 'Always "location".',
+            "hash_size": "The capacity of the location table.",
+            **_CONTACT_FIELDS,
+        },
+    )
     def ul_dump(self, brief: bool = False, index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List the registered AoRs: all, or `counter` of them starting at `index`."""
         now, phones = int(time.time()), []
@@ -64,8 +92,7 @@ class LocationCommands(CommandGroup):
         paging = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
         return {**paging, "Domains": [domain]}
 
-    @runs_in_control_process
-    @command
+    @command(changes=False, is_fast=True, fields=_CONTACT_FIELDS)
     def ul_show_contact(self, table_name: str, aor: str) -> dict[str, Any]:
         """Show the contacts registered for an AoR."""
         key = self._aor_key(table_name, aor)
@@ -79,8 +106,18 @@ class LocationCommands(CommandGroup):
             "Contacts": [_format_contact(key, binding, now) for binding in bindings],
         }
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.REPLICATED,
+        is_fast=True,
+        parameters={
+            "expires": "The lifetime in seconds; 0 never expires.",
+            "q": "The preference from 0 to 1.",
+            "flags": "A number to store with the contact.",
+            "cflags": "NAT to mark the contact as behind NAT.",
+            "methods": "The allowed methods, as OpenSIPS' bit mask. By default all.",
+        },
+    )
     def ul_add(
         self,
         table_name: str,
@@ -105,8 +142,7 @@ class LocationCommands(CommandGroup):
         self._location_editor.add_binding(key, binding, now, wall_ms())
         return "OK"
 
-    @runs_in_control_process
-    @command
+    @command(changes=True, scope=Scope.REPLICATED, is_fast=True)
     def ul_rm(self, table_name: str, aor: str) -> str:
         """Remove an AoR with all its contacts."""
         key = self._aor_key(table_name, aor)
@@ -115,8 +151,7 @@ class LocationCommands(CommandGroup):
         self._process_context.log.add_to_event_history(_operator_removal_event(key))
         return "OK"
 
-    @runs_in_control_process
-    @command
+    @command(changes=True, scope=Scope.REPLICATED, is_fast=True)
     def ul_rm_contact(self, table_name: str, aor: str, contact: str) -> str:
         """Remove one contact from an AoR."""
         key = self._aor_key(table_name, aor)

@@ -8,8 +8,10 @@ from proxy.features.media.relay_audio import clear_suspicion
 from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD
-from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError, command, convert_parameter
+from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError, convert_parameter
+from workers.control.commands.declaration import Scope, command
 from workers.control.commands.gateways import GatewayTableCommands
+from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import (
     MediaRelaySets,
     build_media_relay_sets,
@@ -27,7 +29,18 @@ _ENABLE_AFTER_PROBE_ARGUMENT: Final = "2"
 class MediaCommands(GatewayTableCommands):
     """Management commands for media relays (rtpengine)."""
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "Set": "The number of the set.",
+            "url": "The relay's control address.",
+            "index": "Its position in the set.",
+            "weight": "Its weight.",
+            "disabled": "1 if an operator has disabled it.",
+            "down": "1 if it does not respond.",
+            "recheck_ticks": "The same as down.",
+        },
+    )
     def rtpengine_show(self) -> list[dict[str, Any]]:
         """List the rtpengine instances. `down` marks those that are not responding."""
         return [
@@ -35,7 +48,15 @@ class MediaCommands(GatewayTableCommands):
             for number, members in self._relay_sets().items()
         ]
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        parameters={
+            "url": "The relay's control address, as rtpengine_show shows it.",
+            "enable": "0 disables it, 1 enables it, and 2 enables it once it has responded to a health check.",
+            "setid": "Only in this set.",
+        },
+    )
     def rtpengine_enable(self, url: str, enable: str, setid: int | None = None) -> str:
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
@@ -61,7 +82,12 @@ class MediaCommands(GatewayTableCommands):
         )
         return "OK"
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS,
+        parameters={"type": "Accepted for compatibility with OpenSIPS. Every reload is soft."},
+    )
     def rtpengine_reload(self, type: str = "") -> str:
         """Reload the rtpengine instances from the `rtpengine` table. Active calls and the state of
         each instance are kept, as in OpenSIPS' `soft` reload.

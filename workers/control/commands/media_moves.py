@@ -10,7 +10,8 @@ from proxy.dialog.dialog import Dialog
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.media.session import MediaSession
-from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError, command
+from workers.control.commands.command import NOT_FOUND, SERVER_ERROR, CommandError
+from workers.control.commands.declaration import Scope, command
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.control.commands.media import MediaCommands
 from workers.runtime.dialogs import request_media_check
@@ -23,7 +24,19 @@ _MOVES_STARTED_AT_ONCE: Final = 100
 class MediaMoveCommands(MediaCommands, DialogCommandBase):
     """The media relay commands, with those that need the dialog table."""
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={
+            "url": "The relay's control address, as rtpengine_show shows it.",
+            "to": "The relay that gets the calls. By default, they are spread over the other relays of their set.",
+            "force": "Also move the calls that might lose their audio; see docs/media.md.",
+        },
+        fields={
+            "moving": "The calls that this node has begun to move.",
+            "on_other_nodes": "The relay's calls for which another node is active. Run the command there too.",
+        },
+    )
     def rtpengine_move(self, url: str, to: str = "", force: bool = False) -> dict[str, int]:
         """Empty an rtpengine instance: disable it for new calls, and move its calls.
 
@@ -35,7 +48,14 @@ class MediaMoveCommands(MediaCommands, DialogCommandBase):
         self.rtpengine_enable(url, "0")
         return self._start_moves(calls, target, None, force)
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "url": "The relay's control address.",
+            "calls": "Its calls, including those of other nodes.",
+            "moving": "Those of them that wait to be moved.",
+        },
+    )
     def rtpengine_calls(self) -> list[dict[str, Any]]:
         """Count the calls on each rtpengine instance, and those that are moving away from it."""
         calls = Counter({relay.uri: 0 for relay in iter_media_relays(self._relay_sets())})
@@ -46,7 +66,17 @@ class MediaMoveCommands(MediaCommands, DialogCommandBase):
             moving[name] += bool(call.media_move)
         return [{"url": f"udp:{name}", "calls": count, "moving": moving[name]} for name, count in calls.items()]
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={
+            "engine": "Only rtpengine is supported.",
+            "set": "Only the calls of this set.",
+            "node": "Only the calls on the relay with this control address.",
+            "new_set": "The set to move them to.",
+            "new_node": "The relay to move them to. By default, another one of the set.",
+        },
+    )
     def rtp_relay_update(
         self, engine: str = "", set: int | None = None, node: str = "", new_set: int | None = None, new_node: str = ""
     ) -> str:

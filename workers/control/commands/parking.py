@@ -6,14 +6,25 @@ from typing import Any
 
 from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord
-from workers.control.commands.command import bytes_to_json_safe_str, command
+from workers.control.commands.command import bytes_to_json_safe_str
+from workers.control.commands.declaration import command
 from workers.control.commands.dialog_base import DialogCommandBase
 
 
 class ParkingCommands(DialogCommandBase):
     """Management commands for parked calls."""
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "place": "The parking slot.",
+            "caller": "The From URI of the parked call.",
+            "parked_by": "The user who parked it.",
+            "since": "When it was parked, as a Unix time.",
+            "until": "When it will be recalled, as a Unix time.",
+            "ID": "The dialog ID.",
+        },
+    )
     def parked_list(self) -> list[dict[str, Any]]:
         """List parked calls with their slot, start time and recall time."""
         calls = []

@@ -7,7 +7,8 @@ from typing import Final
 
 from proxy.features.recording.messages import encode_step_request
 from proxy.features.recording.operations import CONFIRMATION_TIMEOUT_S, PauseRequest
-from workers.control.commands.command import NOT_FOUND, CommandError, command
+from workers.control.commands.command import NOT_FOUND, CommandError
+from workers.control.commands.declaration import Scope, command
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 
@@ -17,12 +18,20 @@ _POLL_S: Final = 0.02
 class RecordingCommands(DialogCommandBase):
     """The commands for recorded calls."""
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={"dialog_id": "The call's dialog ID, db_id or Call-ID."},
+    )
     def recording_pause(self, dialog_id: str) -> str:
         """Pause the recording of a call. It succeeds only once the media relay sends the recorder no more audio."""
         return self._set_paused(dialog_id, True)
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={"dialog_id": "The call's dialog ID, db_id or Call-ID."},
+    )
     def recording_resume(self, dialog_id: str) -> str:
         """Resume a paused recording. It succeeds only once the media relay sends a recorder audio again."""
         return self._set_paused(dialog_id, False)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from proxy.script_tables.record import NEVER_EXPIRES, TableValue
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable, decode_record_or_default, validate_value
@@ -13,13 +13,14 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     bytes_to_json_safe_str,
-    command,
-    runs_in_control_process,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import wall_ms
 
 MAX_LISTED_RECORDS = 10_000
+
+_ENTRY_FIELDS: Final = {"value": "The value.", "seconds": "The seconds until it expires; absent if it never does."}
 
 
 class ScriptTableCommands(CommandGroup):
@@ -29,7 +30,17 @@ class ScriptTableCommands(CommandGroup):
         super().__init__(process_context)
         self._clock = HybridClock()
 
-    @command
+    @command(
+        changes=False,
+        parameters={"key": "List only the keys that start with this text. At most 10,000 are listed."},
+        fields={
+            "name": "The table.",
+            "records": "Its number of entries.",
+            "capacity": "Its maximum number of entries.",
+            "key": "The key of an entry.",
+            **_ENTRY_FIELDS,
+        },
+    )
     def table_list(self, table: str = "", key: str = "") -> dict[str, Any]:
         """List the policy's shared tables, or one table's records whose keys start with `key`."""
         if not table:
@@ -54,8 +65,7 @@ class ScriptTableCommands(CommandGroup):
                 )
         return {"Records": listing}
 
-    @runs_in_control_process
-    @command
+    @command(changes=False, is_fast=True, parameters={"key": "The key."}, fields=_ENTRY_FIELDS)
     def table_get(self, table: str, key: str) -> dict[str, Any]:
         """Show the value and remaining lifetime of a key in one of the policy's shared tables."""
         entry = self._open_table(table).get_with_expiry(_to_bytes(key))
@@ -63,8 +73,17 @@ class ScriptTableCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Key not found")
         return _format_value(*entry)
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.REPLICATED,
+        secret="value",
+        is_fast=True,
+        parameters={
+            "key": "The key.",
+            "value": "The value.",
+            "seconds": "Its lifetime; 0 never expires. By default that of the table.",
+        },
+    )
     def table_set(self, table: str, key: str, value: str | int, seconds: float | None = None) -> str:
         """Store a string or a JSON integer under a key in a shared table, for `seconds` or for the
         table's default lifetime.
@@ -80,8 +99,7 @@ class ScriptTableCommands(CommandGroup):
             raise CommandError(INVALID_PARAMS, f"Invalid params: seconds: {error}") from None
         return "OK"
 
-    @runs_in_control_process
-    @command
+    @command(changes=True, scope=Scope.REPLICATED, is_fast=True, parameters={"key": "The key."})
     def table_remove(self, table: str, key: str) -> str:
         """Delete a key from one of the policy's shared tables."""
         if not self._open_table(table).remove(_to_bytes(key)):

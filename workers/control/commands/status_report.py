@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from workers.control.commands.cluster import ClusterCommands
-from workers.control.commands.command import NOT_FOUND, CommandError, CommandGroup, command
+from workers.control.commands.command import NOT_FOUND, CommandError, CommandGroup
+from workers.control.commands.declaration import command
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.storage import DatabaseCommands
 from workers.control.health import HealthStatus, collect_health_check_inputs, evaluate_current_health
@@ -28,6 +29,12 @@ _OPENSIPS_STATUS_BY_HEALTH_STATUS: Final = {
     HealthStatus.HANDING_OVER: _STATUS_NOT_READY,
 }
 _WILDCARD_IDENTIFIER: Final = "all"
+
+_STATUS_FIELDS: Final = {
+    "Readiness": "Whether it can do its job.",
+    "Status": "1 if it is ready, 2 if it is ready but still synchronising, -1 if it is not ready.",
+    "Details": "The state or the error, as text.",
+}
 
 
 class StatusReportEntry(NamedTuple):
@@ -57,7 +64,15 @@ class StatusReportCommands(CommandGroup):
             "clusterer": self._cluster_statuses,
         }
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="status_report:get",
+        parameters={
+            "group": "core, gateways, databases or clusterer.",
+            "identifier": 'A member of the group, as sr_list_identifiers shows it, or "all".',
+        },
+        fields=_STATUS_FIELDS,
+    )
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
         """Show whether a component (`identifier`) of a status group is ready; "all" checks each."""
         parts = self._component_statuses(group)
@@ -68,19 +83,39 @@ class StatusReportCommands(CommandGroup):
             )
         return _format_status(_find_component_status(parts, identifier or parts[0].name))
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="status_report:status",
+        parameters={"group": "Only this group."},
+        fields={"Name": "The group or the identifier.", **_STATUS_FIELDS},
+    )
     def sr_list_status(self, group: str = "") -> list[dict[str, Any]]:
         """List the status of all components, such as gateways, or of those in one status group."""
         return self._format_group(group, lambda part: {"Name": part.name, **_format_status(part)})
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="status_report:reports",
+        parameters={"group": "Only this group.", "identifier": "Only this member of the group."},
+        fields={
+            "Name": "The group or the identifier.",
+            "Timestamp": "When the event happened, as a Unix time.",
+            "Date": "The same as local time.",
+            "Log": "The event.",
+        },
+    )
     def sr_list_reports(self, group: str = "", identifier: str = "") -> list[dict[str, Any]]:
         """List the status events of all components, of one status group or of one component."""
         if identifier:
             return _format_reports(_find_component_status(self._component_statuses(group), identifier))
         return self._format_group(group, lambda part: {"Name": part.name, "Reports": _format_reports(part)})
 
-    @command
+    @command(
+        changes=False,
+        opensips4_name="status_report:identifiers",
+        parameters={"group": "Only this group."},
+        fields={"Group": "The group.", "Identifiers": "Its members."},
+    )
     def sr_list_identifiers(self, group: str = "") -> Any:
         """List the component names (identifiers) in all status groups or in one."""
         if group:

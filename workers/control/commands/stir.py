@@ -13,8 +13,8 @@ from workers.control.commands.command import (
     SERVICE_UNAVAILABLE,
     CommandError,
     CommandGroup,
-    command,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.certificate_commands import CacheCommand
 
 _RESPONSE_TIMEOUT_S: Final = 5.0
@@ -23,7 +23,17 @@ _RESPONSE_TIMEOUT_S: Final = 5.0
 class StirCommands(CommandGroup):
     """Management commands for STIR/SHAKEN verification."""
 
-    @command
+    @command(
+        changes=False,
+        fields={
+            "Certificates": "One entry per URL.",
+            "url": "The certificate's URL.",
+            "status": "200 for a valid certificate, otherwise the status of the verdict.",
+            "provider": "The service provider code.",
+            "expires": "The seconds until the entry expires.",
+            "detail": "The cause of a failure.",
+        },
+    )
     def stir_cache(self) -> dict[str, Any]:
         """List the cached STIR/SHAKEN certificates and download failures of this node."""
         return {
@@ -39,7 +49,12 @@ class StirCommands(CommandGroup):
             ]
         }
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        is_removal=True,
+        parameters={"url": "The certificate's URL. Without it, the whole cache is cleared."},
+    )
     def stir_cache_clear(self, url: str = "") -> str:
         """Remove one or all STIR/SHAKEN certificates from the cache of this node."""
         if not self._query_cache(url, clears=True) and url:

@@ -12,9 +12,8 @@ from workers.control.commands.command import (
     SERVER_ERROR,
     CommandError,
     CommandGroup,
-    command,
-    runs_in_control_process,
 )
+from workers.control.commands.declaration import Scope, command
 from workers.runtime.storage_client import mailbox_for_storage_queries
 
 FLUSH_TIMEOUT_S: Final = 8.0
@@ -23,8 +22,30 @@ FLUSH_TIMEOUT_S: Final = 8.0
 class DatabaseCommands(CommandGroup):
     """Management commands that query and control the storage process."""
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        fields={
+            "mode": "The [storage] mode.",
+            "policy": "How several databases are used: the [storage] policy.",
+            "loaded": "Whether the registrations and dialogs have been read since the start.",
+            "loading": "Whether the registrations are being read in the background.",
+            "tables": "The internal numbers of the tables that have been read.",
+            "away": "Whether no database is available for some of the data.",
+            "pending": "The changes that are not yet written.",
+            "written": "Whether the last flush has written everything.",
+            "flushes": "The number of completed flushes.",
+            "removals_written": "For each table, the version up to which all databases have its removals.",
+            "lists": "Always true.",
+            "url": "A database, without its password.",
+            "state": "up or down.",
+            "allowed": "False if db_set has disabled it.",
+            "in_use": "Whether it gets the queries and writes at present.",
+            "current": "Whether it has all changes.",
+            "repeated": "The transactions that had to be retried.",
+            "error": "Its last error.",
+        },
+    )
     def db_status(self) -> dict[str, Any]:
         """Show each database's state, whether it is in use and up to date, and pending writes."""
         text = self._process_context.tables.storage_status.read()
@@ -33,8 +54,18 @@ class DatabaseCommands(CommandGroup):
         status: dict[str, Any] = orjson.loads(text)
         return status
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=False,
+        is_fast=True,
+        opensips4_name="db_virtual:get",
+        fields={
+            "index": "The position of the set, which is always 0, or of a database in [storage] urls.",
+            "mode": "The [storage] policy.",
+            "name": "The database, without its password.",
+            "flags": "1 if it is up.",
+            "may_use": "False if db_set has disabled it.",
+        },
+    )
     def db_get(self) -> dict[str, Any]:
         """Show the databases in the format of OpenSIPS' db_virtual module."""
         status = self.db_status()
@@ -45,8 +76,18 @@ class DatabaseCommands(CommandGroup):
         ]
         return {"SET": [{"index": 0, "mode": status["policy"].upper(), "URLS": urls}]}
 
-    @runs_in_control_process
-    @command
+    @command(
+        changes=True,
+        scope=Scope.THIS_NODE,
+        is_fast=True,
+        opensips4_name="db_virtual:set",
+        parameters={
+            "set_index": "Always 0.",
+            "db_url_index": "The position of the database in [storage] urls, from 0.",
+            "may_use_db_flag": "0 disables the database, and 1 enables it.",
+            "ignore_retries": "1 tries the database at once, without waiting for the retry interval.",
+        },
+    )
     def db_set(self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0) -> str:
         """Disable (may_use_db_flag=0) or enable (1) a database. `ignore_retries=1` retries it immediately."""
         if set_index != 0 or not 0 <= db_url_index < len(self._process_context.config.storage.urls):
@@ -60,24 +101,28 @@ class DatabaseCommands(CommandGroup):
         self._send_to_storage(QueryKind.ENABLE_OR_DISABLE_DATABASE, fields)
         return "OK"
 
-    @command
+    @command(changes=True, scope=Scope.THIS_NODE)
     def ul_flush(self) -> str:
         """Write pending changes to the database now."""
         return self._flush_to_database_and_wait(QueryKind.FLUSH_PENDING_WRITES)
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.THIS_NODE,
+        parameters={"aor": "Accepted for compatibility with OpenSIPS. The whole table is compared."},
+    )
     def ul_sync(self, table_name: str = "location", aor: str = "") -> str:
         """Compare the database with the in-memory location table and repair any differences."""
         if table_name != "location":
             raise CommandError(404, "Table not found", "The only table is location.")
         return self._flush_to_database_and_wait(QueryKind.COMPARE_TABLE_WITH_DATABASE)
 
-    @command
+    @command(changes=True, scope=Scope.THIS_NODE)
     def dlg_db_sync(self) -> str:
         """Load the dialogs that exist only in the database."""
         return self._flush_dialogs_and_wait(QueryKind.SYNC_DIALOGS)
 
-    @command
+    @command(changes=True, scope=Scope.THIS_NODE)
     def dlg_restore_db(self) -> str:
         """Rewrite all established dialogs to the database and delete the remaining rows, except
         those of other nodes.

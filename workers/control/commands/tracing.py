@@ -12,7 +12,8 @@ import orjson
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import bounds
 from proxy.tracing.traces import CONFIG_FILE_TRACE_NAME, STATUS_PAGE_AS_TRACE_DESTINATION, Trace, decode_traces
-from workers.control.commands.command import INVALID_PARAMS, CommandError, CommandGroup, command
+from workers.control.commands.command import INVALID_PARAMS, CommandError, CommandGroup
+from workers.control.commands.declaration import Scope, command
 from workers.settings.tracing import normalize_hep_collector
 from workers.system.wakeups import signal_eventfd
 
@@ -27,7 +28,15 @@ _MAX_PARAMETER_VALUE_LENGTH: Final = 256
 class TraceCommands(CommandGroup):
     """Management commands that start, stop and list SIP message traces."""
 
-    @command
+    @command(
+        changes=True,
+        scope=Scope.THIS_NODE,
+        parameters={
+            "id": "A name for the trace.",
+            "uri": 'The HEP collector, as hep:IP:PORT with an optional ;transport=tcp, or "page".',
+            "filter": "Conditions, each as caller=USER, callee=USER or ip=IP.",
+        },
+    )
     def trace_start(self, id: str, uri: str, filter: list[str] | None = None) -> str:
         """Start a SIP trace to hep:IP:PORT, or to the status page with `page`. `filter` is
         caller=USER, callee=USER or ip=IP.
@@ -48,7 +57,7 @@ class TraceCommands(CommandGroup):
         self._send_to_tracer({"begin": {**new_trace, "ends_at": ends_at}}, lambda: self._find_trace(id) is not None)
         return "OK"
 
-    @command
+    @command(changes=True, scope=Scope.THIS_NODE, parameters={"id": "The name of the trace."})
     def trace_stop(self, id: str) -> str:
         """Stop a trace that was started with trace_start."""
         trace = self._find_trace(id)
@@ -57,7 +66,21 @@ class TraceCommands(CommandGroup):
         self._send_to_tracer({"end": id}, lambda: self._find_trace(id) is None)
         return "OK"
 
-    @command
+    @command(
+        changes="mode",
+        scope=Scope.THIS_NODE,
+        opensips4_name="tracer:trace",
+        parameters={"id": "Only this trace.", "mode": "on or off."},
+        fields={
+            "global": "Whether tracing to [trace] hep is on.",
+            "name": "The name of a trace.",
+            "type": "Always HEP.",
+            "uri": "Its collector.",
+            "state": "on or off; dynamic if trace_start has started it.",
+            "seconds left": "The time until a dynamic trace stops by itself.",
+            "filters": "Its conditions.",
+        },
+    )
     def trace(self, id: str = "", mode: str = "") -> Any:
         """List all traces or one. `mode=off` pauses tracing to `[trace] hep`, and `mode=on` resumes it."""
         if not mode:

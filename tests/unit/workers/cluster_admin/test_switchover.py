@@ -32,7 +32,8 @@ class Server:
         self.address_holder = self.address_holder if self.looks_until_move else self.holder
         failover = {
             "ready": not self.problems,
-            "problems": self.problems,
+            "problems": [text for _, _, text in self.problems],
+            "problem_details": [{"kind": kind, "node": node, "text": text} for kind, node, text in self.problems],
             "maintenance": False,
             "leases": [{"holder": self.holder, "reason": ""}],
             "members": [{"node_id": node, "has_virtual_ip": node == self.address_holder} for node in (1, 2)],
@@ -49,7 +50,7 @@ def server(monkeypatch):
     return server
 
 
-@pytest.mark.parametrize("problems", [[], ["on node 1, no media relay responds"]])
+@pytest.mark.parametrize("problems", [[], [("impaired", 1, "no media relay responds")]])
 def test_switchover_waits_for_the_address_and_may_leave_a_faulty_node(server, problems):
     server.problems = problems
     assert ServiceMover(Path()).switch_over() == "Node 2 serves now, in place of node 1."
@@ -57,12 +58,12 @@ def test_switchover_waits_for_the_address_and_may_leave_a_faulty_node(server, pr
 
 
 @pytest.mark.parametrize(
-    "problem", ["node 2 is down or unreachable", "on node 2, maintenance is on", "the policy differs between nodes"]
+    "problem", [("unreachable", 2, "it is down"), ("maintenance", 2, "it is on"), ("difference", 2, "the policy")]
 )
 @pytest.mark.parametrize("action", [ServiceMover.switch_over, ServiceMover.begin_maintenance])
 def test_refusal_gives_the_reason_and_changes_nothing(server, problem, action):
     server.problems = [problem]
-    with pytest.raises(SipherdError, match=problem):
+    with pytest.raises(SipherdError, match=problem[2]):
         action(ServiceMover(Path()))
     assert not server.commands
 

@@ -42,15 +42,32 @@ def build_report(directory, old="", new=""):
 )
 def test_only_differences_that_matter_are_named(tmp_path, old, new, expected):
     reports = {1: build_report(tmp_path / "1"), 2: build_report(tmp_path / "2", old, new)}
-    assert [text.partition(" differs")[0] for text in find_report_problems(1, reports)] == expected
+    assert [each.text.partition(" differs")[0] for each in find_report_problems(1, reports)] == expected
 
 
 def test_faults_count_only_within_a_site():
     reports = {1: NodeReport(runs_vrrp=True), 2: NodeReport(faults=["it burns"]), 3: NodeReport(site="b", faults=["x"])}
-    assert [*find_report_problems(1, reports)] == ["on node 2, it burns", "keepalived is not running on node 2"]
+    assert [*find_report_problems(1, reports)] == [
+        ("other", 2, "on node 2, it burns"),
+        ("service", 2, "keepalived is not running on node 2"),
+    ]
 
 
 @pytest.mark.parametrize(("holders", "expected"), [((), ["no reachable "]), ((2,), []), ((1, 2), ["nodes 1 and 2"])])
 def test_virtual_ip_must_be_on_one_node(holders, expected):
     reports = {node: NodeReport(virtual_ips=["10.0.0.10"] * (node in holders)) for node in (1, 2)}
-    assert [text[:13] for text in find_address_problems(["10.0.0.10"], reports)] == expected
+    assert [each.text[:13] for each in find_address_problems(["10.0.0.10"], reports)] == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "kinds", "expected"),
+    [
+        ("in any words", ["maintenance"], "maintenance"),
+        ("maintenance is on", [], "maintenance"),  # from version 1.2
+        ("it burns", ["a kind of a later version"], "other"),
+    ],
+)
+def test_fault_keeps_its_kind_between_versions(text, kinds, expected):
+    report = NodeReport.model_validate_json(NodeReport(faults=[text], fault_kinds=kinds).model_dump_json())
+    assert report.list_faults() == [(expected, text)]
+    assert report.is_in_maintenance == (expected == "maintenance")

@@ -27,7 +27,8 @@ from tests.support.workers.control_client import OPERATOR
 from workers.control import process as control
 from workers.control.child_processes import MAX_FORKED_PROCESSES
 from workers.control.commands import CommandRegistry
-from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_in_control_process
+from workers.control.commands.command import CommandError, CommandGroup, invoke_command
+from workers.control.commands.declaration import command
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import JsonRpcServer
 from workers.control.statistics import read_private_memory_stats
@@ -335,12 +336,12 @@ def test_oversized_batch_response_is_an_error(context, monkeypatch):
 
 def test_exception_in_command_returns_json_rpc_error(context, lines):
     endpoint = JsonRpcServer(context)
-    endpoint.commands._commands["ps"] = runs_in_control_process(lambda: 1 / 0)
+    endpoint.commands._commands["ps"] = command(changes=False, is_fast=True)(lambda: 1 / 0)
     response = orjson.loads(handle_line(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert response["error"]["code"] == -32_603
     assert response["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
-    endpoint.commands._commands["ps"] = runs_in_control_process(
+    endpoint.commands._commands["ps"] = command(changes=False, is_fast=True)(
         lambda: load_config(context.config.path.parent / "none")
     )
     response = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
@@ -371,7 +372,7 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
         context.heartbeat()  # must do nothing in a fork: the parent sends the heartbeat
         return os.read(read, 10).decode()
 
-    endpoint.commands._commands["wait"] = wait
+    endpoint.commands._commands["wait"] = command(changes=False)(wait)
     beaten = context.tables.process_table.read_row(context.process_table_row).last_heartbeat_at
 
     async def scenario() -> None:
@@ -397,7 +398,7 @@ def test_slow_command_does_not_block_others(context, monkeypatch):
 
 def test_killed_fork_returns_internal_error(context):
     endpoint = JsonRpcServer(context)
-    endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
+    endpoint.commands._commands["die"] = command(changes=False)(lambda: os.kill(os.getpid(), signal.SIGKILL))
     response = orjson.loads(handle_line(endpoint, rpc_request("die", 1)))
     assert (response["id"], response["error"]["code"]) == (1, -32_603)
     response = orjson.loads(handle_line(endpoint, b"[%b]" % rpc_request("die", 1)))
@@ -417,12 +418,13 @@ def test_fork_is_killed_if_pidfd_open_fails(context, monkeypatch):
 
 def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     endpoint, descriptors = JsonRpcServer(context), os.listdir("/proc/self/fd")
-    endpoint.commands._commands |= {"who": lambda: [os.getpid(), os.nice(0)], "hang": lambda: signal.pause()}
+    endpoint.commands._commands["who"] = command(changes=False)(lambda: [os.getpid(), os.nice(0)])
+    endpoint.commands._commands["hang"] = command(changes=False)(lambda: signal.pause())
     pid, niceness = orjson.loads(handle_line(endpoint, rpc_request("who", 1)))["result"]
     assert niceness == min(19, os.nice(0) + 5)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
-    endpoint.commands._commands["pid"] = runs_in_control_process(lambda: os.getpid())
+    endpoint.commands._commands["pid"] = command(changes=False, is_fast=True)(lambda: os.getpid())
     requests = (rpc_request("pid", 1), rpc_request("pid", 1) + b" " * 4_096, b"[%b]" % rpc_request("pid", 1))
     is_inline = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in requests]
     assert is_inline == [True, False, False], "a long or batched request is handled in a fork"

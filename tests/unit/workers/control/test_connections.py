@@ -23,7 +23,7 @@ from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.client import ServerNotResponding, send_command
-from workers.control.commands.command import runs_in_control_process
+from workers.control.commands.declaration import command
 from workers.control.connections import (
     BufferedSocketStream,
     ReadLimitExceeded,
@@ -296,7 +296,7 @@ def test_idle_client_is_closed_and_half_closed_client_is_answered(echo_server, c
 def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, monkeypatch):
     monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
     endpoint = JsonRpcServer(context)
-    endpoint.commands._commands["much"] = runs_in_control_process(lambda: "x" * (1 << 20))
+    endpoint.commands._commands["much"] = command(changes=False, is_fast=True)(lambda: "x" * (1 << 20))
     echo_server.connections = endpoint.connections
 
     async def scenario() -> None:
@@ -315,7 +315,9 @@ def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, mon
 
 def test_pipelining_client_does_not_starve_others(echo_server, context):
     endpoint, received = JsonRpcServer(context), []
-    endpoint.commands._commands["say"] = runs_in_control_process(lambda: received.append(1) or len(received))
+    endpoint.commands._commands["say"] = command(changes=False, is_fast=True)(
+        lambda: received.append(1) or len(received)
+    )
     echo_server.connections, line = (endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n')
 
     async def scenario() -> None:

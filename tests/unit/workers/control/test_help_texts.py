@@ -10,7 +10,7 @@ from proxy.cluster import status
 from proxy.shm.history import HistoryEvent
 from workers.cli.readable_values import humanize_command_result
 from workers.control.commands import command_help, commands_by_topic, history
-from workers.control.commands.help_texts import describe_parameters, describe_result_fields, load_help
+from workers.control.commands.declaration import Scope, command, get_declaration
 
 COMMANDS = {name: method for each in commands_by_topic().values() for name, method in each.items()}
 # Keys of dict literals that only wrap a list or another object, or that belong to no result.
@@ -26,15 +26,27 @@ NOT_FIELDS = """
 
 def literal_keys(path):
     tree = ast.parse(Path(path).read_text())
-    keys = [key for node in ast.walk(tree) if isinstance(node, ast.Dict) for key in node.keys]
+    help_texts = {node.value for node in ast.walk(tree) if isinstance(node, ast.keyword) and node.arg == "parameters"}
+    keys = [
+        key for node in ast.walk(tree) if isinstance(node, ast.Dict) and node not in help_texts for key in node.keys
+    ]
     return {key.value for key in keys if isinstance(getattr(key, "value", None), str)}
 
 
-def test_help_describes_only_existing_commands_and_parameters():
-    sections = {name: each for name, each in load_help().items() if name != "common_parameters"}
-    assert set(sections) <= set(COMMANDS)
-    for name, section in sections.items():
-        assert set(section.get("parameters", ())) <= set(describe_parameters(COMMANDS[name])), name
+@pytest.mark.parametrize(
+    ("declaration", "error"),
+    [
+        ({"changes": True}, "must have a scope"),
+        ({"changes": False, "scope": Scope.EVERY_NODE}, "must have a scope"),
+        ({"changes": "level", "scope": Scope.THIS_NODE}, "no parameter level"),
+        ({"changes": False, "secret": "pni"}, "no parameter pni"),
+        ({"changes": False, "parameters": {"pin": "The PIN.", "puk": "The PUK."}}, "no parameter puk"),
+        ({"changes": False}, "no help for pin"),
+    ],
+)
+def test_incomplete_declaration_fails_on_import(declaration, error):
+    with pytest.raises(TypeError, match=error):
+        command(**declaration)(lambda self, pin: "OK")
 
 
 @pytest.mark.parametrize("name", sorted(set(COMMANDS) - {"help", "which"}))
@@ -45,15 +57,15 @@ def test_command_that_returns_more_than_ok_describes_its_result(name):
 
 def test_every_field_that_a_command_module_writes_is_described():
     by_file = {}
-    for name, method in COMMANDS.items():
-        by_file.setdefault(inspect.getfile(method), set()).update(describe_result_fields(name))
+    for method in COMMANDS.values():
+        by_file.setdefault(inspect.getfile(method), set()).update(get_declaration(method).fields)
     del by_file[inspect.getfile(COMMANDS["help"])]
     by_file[status.__file__] = by_file[inspect.getfile(COMMANDS["cluster_status"])]
     ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(history.OUTPUT_NAME_BY_EVENT_FIELD)
     for path, documented in by_file.items():
         assert literal_keys(path) - documented - ignored == set(), path
     output_fields = {history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields}
-    assert output_fields <= set(describe_result_fields("history"))
+    assert output_fields <= set(get_declaration(COMMANDS["history"]).fields)
 
 
 def test_help_for_a_command_lists_its_parameters_and_fields():

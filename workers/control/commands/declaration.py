@@ -1,0 +1,138 @@
+"""`@command`, which declares everything about a management command: its permission, scope, secrets and help."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Final, TypeVar
+
+from workers.runtime.internal_messages import InternalMessage
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+# The help for parameters that mean the same in several commands.
+_COMMON_PARAMETERS: Final = {
+    "aor": "The address of record, as user@domain, as a URI, or as a user of the first local domain.",
+    "capability": "The name of a replicated table, as clusterer_list_cap shows it.",
+    "cluster_id": "The number of the cluster.",
+    "contact": "The Contact URI.",
+    "counter": "The maximum number of entries to list; 0 lists all.",
+    "destination_id": "The gateway's name, or its id in the load_balancer table.",
+    "dlg_id": "The dialog's ID, db_id or Call-ID.",
+    "index": "The number of entries to skip.",
+    "inherit_state": "With 0, gateways from tables lose their manual and health check states.",
+    "partition": "Accepted for compatibility with OpenSIPS. There is only one partition.",
+    "partition_name": "Accepted for compatibility with OpenSIPS. There is only one partition.",
+    "pipe": "The name of the rate limit.",
+    "profile": "The name of the dialog profile.",
+    "registrar": "The registrar's URI, as reg_list shows it.",
+    "statistics": 'Names of statistics, groups such as "usrloc:", or "all".',
+    "table": "The NAME of a [tables.NAME] section.",
+    "table_name": 'Always "location".',
+    "value": "The value under which calls are counted in the profile, such as an account.",
+}
+
+
+class Scope(Enum):
+    """The nodes on which a changing command runs, so that any node can receive it."""
+
+    THIS_NODE = "this node"  # it concerns this node's processes, connections, databases or cluster links
+    EVERY_NODE = "every node"  # each node has its own copy of the state
+    ACTIVE_NODE = "active node"  # it acts on calls, so a standby forwards it
+    REPLICATED = "replicated"  # it writes to a replicated table, and waits until the peers have the change
+
+
+@dataclass(frozen=True)
+class Declaration:
+    """The properties of a command. `command` explains them."""
+
+    changes: bool | str
+    scope: Scope
+    is_removal: bool
+    worker_message: InternalMessage | None
+    secret: str
+    is_fast: bool
+    opensips4_name: str
+    parameters: Mapping[str, str]
+    result: str
+    fields: Mapping[str, str]
+
+    def is_change(self, arguments: Mapping[str, object]) -> bool:
+        """Return True if the command may change something when it gets these converted arguments."""
+        return bool(arguments.get(self.changes)) if isinstance(self.changes, str) else self.changes
+
+    def hide_secrets(self, arguments: Mapping[str, object]) -> dict[str, object]:
+        """Return the command's arguments as they may be logged."""
+        return {name: "***" if name == self.secret else value for name, value in arguments.items()}
+
+
+def command(
+    *,
+    changes: bool | str,
+    scope: Scope | None = None,
+    is_removal: bool = False,
+    worker_message: InternalMessage | None = None,
+    secret: str = "",
+    is_fast: bool = False,
+    opensips4_name: str = "",
+    parameters: Mapping[str, str] | None = None,
+    result: str = "",
+    fields: Mapping[str, str] | None = None,
+) -> Callable[[FunctionT], FunctionT]:
+    """Declare a method of a `CommandGroup` as a management command. Its docstring is its help.
+
+    Args:
+        changes: False if it only reads. A change needs full access, and is written to the audit log. The name of a
+            parameter means that it only reads unless it gets that parameter.
+        scope: The nodes on which a change runs. A command that can change something must have one.
+        is_removal: It removes something that only some nodes may have, so "not found" on a peer is no failure.
+        worker_message: Makes the workers apply a change of `Scope.EVERY_NODE` at once, instead of within a second.
+        secret: A parameter that may hold a PIN or a token, and so is not logged.
+        is_fast: Its run time does not grow with the data, so it runs in the control process instead of a fork.
+        opensips4_name: Its name in OpenSIPS 4, unless that follows from its prefix.
+        parameters: The help for each parameter, unless `_COMMON_PARAMETERS` has it.
+        result: One sentence about the result as a whole. Without it and `fields`, the result is "OK".
+        fields: The help for each field of the result, at any depth.
+
+    Raises:
+        TypeError: The declaration is incomplete, or names a parameter that the method lacks.
+    """
+
+    def declare(function: FunctionT) -> FunctionT:
+        names = [name for name in inspect.signature(function).parameters if name != "self"]
+        texts = {**_COMMON_PARAMETERS, **(parameters or {})}
+        mentioned = {*(parameters or ()), secret, changes if isinstance(changes, str) else ""} - {""}
+        if bool(changes) != (scope is not None):
+            raise TypeError(f"{function.__name__} must have a scope if, and only if, it changes something")
+        if unknown := mentioned.difference(names):
+            raise TypeError(f"{function.__name__} has no parameter {', '.join(sorted(unknown))}")
+        if undescribed := [name for name in names if name not in texts]:
+            raise TypeError(f"{function.__name__} has no help for {', '.join(undescribed)}")
+        function.declaration = Declaration(  # type: ignore[attr-defined]
+            changes=changes,
+            scope=scope or Scope.THIS_NODE,
+            is_removal=is_removal,
+            worker_message=worker_message,
+            secret=secret,
+            is_fast=is_fast,
+            opensips4_name=opensips4_name,
+            parameters={name: texts[name] for name in names},
+            result=result or ("The following fields." if fields else '"OK".'),
+            fields=fields or {},
+        )
+        return function
+
+    return declare
+
+
+def is_command(member: object) -> bool:
+    """Return True if a member of a class is a management command."""
+    return hasattr(member, "declaration")
+
+
+def get_declaration(method: Callable[..., Any]) -> Declaration:
+    """Return the declaration of a command's method."""
+    declaration: Declaration = method.declaration  # type: ignore[attr-defined]
+    return declaration
