@@ -10,7 +10,7 @@ from loadtests.reliability.layouts.deployment import PHONE_IPS, Deployment, Fail
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger.agent import DOMAIN, Leg, ResponseHandler
 from loadtests.reliability.ledger.audio import count_silence_s
-from loadtests.reliability.ledger.audit import Cdr
+from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.traffic import CARRIERS, MOBILE_PREFIX, SUBSCRIBER_PREFIX
 
 REPLICATION_S: Final = 1.0  # counts are exchanged five times a second

@@ -15,8 +15,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 from loadtests.nodes.node_relay import NodeRelay
 from loadtests.reliability.layouts.definitions import Layout
 from loadtests.reliability.layouts.parties import Party
-from loadtests.reliability.ledger import audit, setup
+from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
+from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE
 
@@ -115,7 +116,7 @@ class Deployment(ABC):
         for member in sorted(self.layout.places[place], key=node.__eq__):
             self.set_address(member, self.layout.is_anycast or member == node)
 
-    def read_cdrs(self) -> list[audit.Cdr]:
+    def read_cdrs(self) -> list[Cdr]:
         """Return the CDRs of all nodes, including duplicates."""
         return [
             json.loads(x) for path in self.directory.glob(f"*/{setup.CDR_FILE}") for x in path.read_text().splitlines()

@@ -22,6 +22,7 @@ from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.layouts.processes import ProcessDeployment
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.agent import DOMAIN
+from loadtests.reliability.ledger.cdr_audit import Cdr
 
 MANAGERS: Final = ("keepalived", "pacemaker")
 _BINARY: Final = Path(sys.executable).parent / "sipherd"
@@ -130,7 +131,7 @@ class HostDeployment(ProcessDeployment):
     def is_serving(self, node: int) -> bool:
         return node in self._healthy_nodes
 
-    def read_cdrs(self) -> list[audit.Cdr]:
+    def read_cdrs(self) -> list[Cdr]:
         """Return the CDRs; after a fault, as `sipherd cdr merge` leaves them."""
         cdrs = super().read_cdrs()
         return audit.merge_cdrs(cdrs) if self.probes else cdrs

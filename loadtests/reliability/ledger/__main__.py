@@ -14,8 +14,8 @@ Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (wo
 spool (unwritable CDR file), relay-restart, relay-crash and relay-cut (only its control link fails).
 A call may fail only in a split brain, or if it changed in the last
 moment before its node was cut off. The report counts those calls as "excused": they do not fail the
-test. "harmed" lists every call that went wrong with the faults that it met, and "silence_by_fault" counts
-the calls that were silent for more than half a second.
+test, unless their CDR is wrong. "harmed" lists every call that went wrong with the faults that it met, and
+"silence_by_fault" counts the calls that were silent for more than half a second.
 
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
@@ -121,7 +121,7 @@ def run_calls(
         "answered": sum(bool(call.answered_legs) for call in calls),
         "longest_silence_s": round(max(map(audit.measure_silence_s, calls)), 1),
         "silence_by_fault": harm.summarize_silence(calls, pair.fault_log),
-        "excused": len(verdict.excused),
+        "excused": verdict.excused_call_count,
         "harmed": [harm.describe_with_cause(x, pair.fault_log) for x in verdict.violations + verdict.excused],
         "superseded_cdrs": verdict.cdrs_dropped_by_merge,
         "violations": Counter(violation.text.partition(":")[0] for violation in verdict.violations),

@@ -13,8 +13,9 @@ from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
 from loadtests.reliability.ledger.traffic import Call
+from loadtests.reliability.ledger.violations import Excuse, excuse_split_brain, excuse_unreplicated_change
 
-_MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
+MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 _MEDIA_RECOVERY_S: Final = 5.0  # includes one retry of a re-INVITE after glare
 # After the last fault. A call whose final response was lost in an outage rings until timer C, also on a single node.
 _CALL_DRAIN_TIMEOUT_S: Final = 220.0
@@ -35,13 +36,15 @@ def find_leftover_call_state(nodes: Iterable[Sipherd]) -> Iterator[str]:
                 yield f"stuck count: {calls} for {name} on node {node.directory.name}"
 
 
-def audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.AuditResult:
+def audit_calls(
+    network: UserAgentEventLoop, pair: ActiveStandbyPair, more_excuses: Iterable[Excuse] = ()
+) -> audit.AuditResult:
     """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
         times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
         return any(
-            abs(timestamp - cut) <= _MAX_REPLICATION_LAG_S
+            abs(timestamp - cut) <= MAX_REPLICATION_LAG_S
             for cut in pair.replication_outage_start_times
             for timestamp in times
         )
@@ -52,7 +55,8 @@ def audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.A
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
     recoveries = [(lost_at, lost_at + _MEDIA_RECOVERY_S) for lost_at in pair.relay_loss_times]
-    return audit.audit_traffic(network.traffic, files, was_unreplicated, was_in_split_brain, recoveries)
+    excuses = excuse_unreplicated_change(was_unreplicated), excuse_split_brain(was_in_split_brain), *more_excuses
+    return audit.audit_traffic(network.traffic, audit.read_cdrs(files), excuses, recoveries)
 
 
 def place_calls(

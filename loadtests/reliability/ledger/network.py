@@ -13,10 +13,10 @@ from typing import Final, TypeVar
 
 from loadtests.reliability.ledger.agent import UserAgent, describe_message
 from loadtests.reliability.ledger.audio import AudioStreams
-from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.links import DatagramLink, StreamLink
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import Call, SimulatedTraffic
+from loadtests.reliability.ledger.violations import Violation
 
 _PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
 _MAX_PRINTED_CALL_TRACES: Final = 20

@@ -275,6 +275,8 @@ class SimulatedTraffic:
                 self.scheduler.call_later(call.talk_s / 2, self._end_transferred, call, transferee)
 
         assert call.transfer_target_call is not None
+        if transferor.agent.role != "phone":  # voicemail has answered instead, and its address pays
+            call.transfer_target_call.billed_user = ""
         transferor.on_event, call.transferred_at = on_event, self.scheduler.now
         refer_to = f"Refer-To: <sip:{call.transfer_target_call.dialled_number}@{DOMAIN}>\r\n"
         transferor.agent.send_request(transferor, "REFER", on_response, refer_to)

@@ -5,11 +5,13 @@
 Each fault runs for each duration, with either node active, during the calls of the ledger test. Some calls last longer
 than any fault. It requires root, keepalived, nftables and rtpengine, and for --witness redis-server.
 
+Under every fault, each CDR must agree with the parties' messages, and no dead call may stay open. In addition:
+
 standby, firewall, witness: no call may be harmed, and the virtual IP must not move.
-split: the same, with a witness. Without one, the result is only reported.
+split: the same, with a witness. Without one, both nodes serve, and the harm to calls is only reported.
 active: no established call may be dropped, or be silent for more than 2.5 s. A lossy link makes the audio
-    choppy until the node hands over, so its silence is only reported.
-switch: no established call may be dropped. Silence is counted from the end of the outage.
+    choppy until the node hands over, so there the limit applies to each gap. Requests during the fault may fail.
+switch: the same, but silence is counted from the end of the outage.
 
 --cloud-delay makes the virtual IP a cloud's floating IP, whose traffic follows so many seconds after each election.
 Twice that time is added to the allowed silence, because the intervals between retransmissions double.
@@ -33,9 +35,22 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger import audit
-from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
+from loadtests.reliability.ledger.driver import (
+    MAX_REPLICATION_LAG_S,
+    audit_calls,
+    find_leftover_call_state,
+    place_calls,
+)
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.traffic import Call, SimulatedTraffic
+from loadtests.reliability.ledger.violations import (
+    Excuse,
+    Kind,
+    Violation,
+    excuse_lost_messages,
+    excuse_split_brain,
+    excuse_unreplicated_change,
+)
 from loadtests.reliability.partitions import faults
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
@@ -47,6 +62,7 @@ _FAULTS_BY_TARGET: Final = {
     "active": faults.NODE_FAULTS,
     "switch": faults.SWITCH_FAULTS,
 }
+_DISRUPTIVE_TARGETS: Final = ("active", "switch")  # their faults interrupt the service
 _MAX_SILENCE_S: Final = 2.5
 _MIN_SUMMED_GAP_S: Final = 1.0  # shorter gaps are lost packets
 _PACKET_INTERVAL_S: Final = 0.1
@@ -104,46 +120,74 @@ def _run_trials(pair: faults.PartitionedPair, trials: list[Trial]) -> None:
         trial.address_moves, trial.ended_at = pair.count_address_moves() - moves, time.monotonic()
 
 
-def _measure_silence_s(call: Call, start: float, end: float) -> float:
-    """Return the longest gap in a call's audio within a period, or the sum of its long gaps if that is more."""
-    gaps = [min(gap_end, end) - max(gap_start, start) for gap_start, gap_end in audit.list_silences(call)]
-    return max([0.0, *gaps, sum(gap for gap in gaps if gap >= _MIN_SUMMED_GAP_S)])
+def _measure_silence_s(call: Call, trial: Trial) -> float:
+    """Return the longest gap in a call's audio during a trial, or the sum of its long gaps if that is more."""
+    start = trial.healed_at if trial.target == "switch" else trial.started_at
+    is_choppy = trial.fault == "lossy"
+    periods = audit.list_packet_gaps(call) if is_choppy else audit.list_silences(call)
+    gaps = [min(gap_end, trial.ended_at) - max(gap_start, start) for gap_start, gap_end in periods]
+    sum_s = 0.0 if is_choppy else sum(gap for gap in gaps if gap >= _MIN_SUMMED_GAP_S)
+    return max([sum_s, *gaps])
 
 
-def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[audit.Violation]) -> LoadTestJsonReport:
+def _overlaps(network: UserAgentEventLoop, trial: Trial, call: Call) -> bool:
+    log = network.message_log_by_call[call.call_before_transfer or call]
+    return bool(log) and log[0][0] <= trial.ended_at and trial.started_at <= log[-1][0]
+
+
+def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[Violation]) -> LoadTestJsonReport:
     """Count the calls that overlapped a trial, and what they suffered."""
-
-    def overlaps(call: Call) -> bool:
-        log = network.message_log_by_call[call.call_before_transfer or call]
-        return bool(log) and log[0][0] <= trial.ended_at and trial.started_at <= log[-1][0]
-
-    calls = [*filter(overlaps, network.traffic.calls.values())]
-    harms = [(each.call, each.text) for each in violations if each.call and overlaps(each.call)]
-    silent_from = trial.healed_at if trial.target == "switch" else trial.started_at
-    silences = {call: _measure_silence_s(call, silent_from, trial.ended_at) for call in calls}
-    if trial.target == "active":
+    calls = [call for call in network.traffic.calls.values() if _overlaps(network, trial, call)]
+    harms = [each for each in violations if each.call in calls]
+    silences = {call: _measure_silence_s(call, trial) for call in calls}
+    if trial.target in _DISRUPTIVE_TARGETS:
         too_long = [(call, seconds) for call, seconds in silences.items() if seconds > _MAX_SILENCE_S]
-        network.print_traces([audit.Violation(f"silent for {seconds:.1f} s", call) for call, seconds in too_long])
+        network.print_traces([Violation(f"for {seconds:.1f} s", call, Kind.SILENT) for call, seconds in too_long])
     return {
         "trial": f"{trial.target} {trial.fault} {trial.seconds} s, node {trial.active_node} active",
         "calls": len(calls),
-        "failed": len({call for call, text in harms if not text.startswith("silent")}),
-        "dropped": len({call for call, text in harms if text.endswith("cut off")}),
+        "failed": len({each.call for each in harms if each.kind is not Kind.SILENT}),
+        "dropped": len({each.call for each in harms if each.kind is Kind.DROPPED}),
         "silence_s": round(max(silences.values()), 1),
         "address_moves": trial.address_moves,
     }
 
 
-def _find_problems(
-    target: str, rows: list[LoadTestJsonReport], violations: list[audit.Violation], max_silence_s: float
-) -> Iterator[str]:
-    if target not in ("active", "switch"):
-        yield from map(str, violations)
+def _list_excuses(network: UserAgentEventLoop, trials: list[Trial], has_witness: bool) -> list[Excuse]:
+    """Return what the trials of one target excuse."""
+
+    def overlaps_trial(call: Call) -> bool:
+        return any(_overlaps(network, trial, call) for trial in trials)
+
+    def has_message_during_fault(call: Call) -> bool:
+        times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
+        return any(
+            trial.started_at - MAX_REPLICATION_LAG_S <= timestamp <= trial.healed_at + _MAX_SILENCE_S
+            for trial in trials
+            for timestamp in times
+        )
+
+    def has_message_at_cut(call: Call) -> bool:
+        times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
+        cuts = [trial.started_at for trial in trials if trial.target == "active"]
+        return any(abs(timestamp - cut) <= MAX_REPLICATION_LAG_S for cut in cuts for timestamp in times)
+
+    if trials[0].target in _DISRUPTIVE_TARGETS:
+        judged_by_trial = Excuse("has a limit for each trial", frozenset({Kind.SILENT}), overlaps_trial)
+        return [
+            excuse_lost_messages(has_message_during_fault),
+            excuse_unreplicated_change(has_message_at_cut),
+            judged_by_trial,
+        ]
+    return [excuse_split_brain(overlaps_trial)] if trials[0].target == "split" and not has_witness else []
+
+
+def _find_problems_of_trials(target: str, rows: list[LoadTestJsonReport], args: argparse.Namespace) -> Iterator[str]:
+    if target in _DISRUPTIVE_TARGETS:
+        max_silence_s = _MAX_SILENCE_S + 2 * args.cloud_delay
+        yield from (f"{row['trial']}: too much silence" for row in rows if row["silence_s"] > max_silence_s)
+    elif target != "split" or args.witness:
         yield from (f"{row['trial']}: the virtual IP has moved" for row in rows if row["address_moves"])
-    yield from (f"{row['trial']}: a call was dropped" for row in rows if row["dropped"])
-    for row in rows if target == "active" else ():
-        if row["silence_s"] > max_silence_s and " lossy " not in row["trial"]:
-            yield f"{row['trial']}: too much silence"
 
 
 def _test_target(
@@ -152,13 +196,13 @@ def _test_target(
     """Run the trials of one target. Return a row for each, and the problems."""
     started_at, target = time.monotonic(), trials[0].target
     place_calls(network, pair, args.rate, random.Random(args.seed), lambda: _run_trials(pair, trials))
-    violations = [x for x in audit_calls(network, pair).violations if not x.call or x.call.began_at >= started_at]
-    network.print_traces([each for each in violations if target != "active" or not each.text.startswith("silent")])
-    rows = [_summarize(trial, network, violations) for trial in trials]
+    verdict = audit_calls(network, pair, _list_excuses(network, trials, args.witness))
+    violations, excused = ([x for x in found if not x.call or x.call.began_at >= started_at] for found in verdict[:2])
+    network.print_traces(violations + [each for each in excused if each.kind is not Kind.SILENT])
+    rows = [_summarize(trial, network, violations + excused) for trial in trials]
     print(*rows, sep="\n", file=sys.stderr, flush=True)
-    is_promised = target != "split" or args.witness
-    problems = _find_problems(target, rows, violations, _MAX_SILENCE_S + 2 * args.cloud_delay)
-    return rows, [*problems, *find_leftover_call_state(pair.nodes)] if is_promised else []
+    problems = [*map(str, violations), *_find_problems_of_trials(target, rows, args)]
+    return rows, [*problems, *find_leftover_call_state(pair.nodes)]
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:

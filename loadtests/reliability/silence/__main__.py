@@ -37,9 +37,11 @@ from typing import Final, NamedTuple
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.ledger.audio import AudioStream, count_silence_s
+from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.habits import Habit, parse_habits
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.traffic import Call
+from loadtests.reliability.ledger.violations import Violation
 from loadtests.reliability.silence.deployment import AnchoringPair, LongCalls, add_deployment_options, deploy
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
@@ -101,7 +103,7 @@ class _Trial:
         self._calls = parties.traffic.calls.values()
         self._fault, self._is_command, self._limit_s = _FAULTS[fault], fault == "command", silence_limit_s
         self._silence_s: dict[Call, float] = {}
-        self.violations: list[audit.Violation] = []
+        self.violations: list[Violation] = []
 
     def establish_calls(self, count: int, has_second_relay: bool) -> None:
         """Start the nodes, and place all calls on the active node's relay."""
@@ -136,7 +138,7 @@ class _Trial:
         seconds = [self._silence_s[call] for call in self._calls if self._must_have_audio(call)] or [0.0]
         offers = sum(leg.received_offer_count for call in self._calls for leg in _list_legs(call))
         if offers and self._fault.is_false_alarm:
-            self.violations.append(audit.Violation(f"a false alarm has caused {offers} re-INVITEs"))
+            self.violations.append(Violation(f"a false alarm has caused {offers} re-INVITEs"))
         logs = "".join(node.log for node in self._pair.nodes)
         return {
             "overloads": logs.count(": overloaded "),
@@ -150,7 +152,7 @@ class _Trial:
     def _must_have_audio(self, call: Call) -> bool:
         return call.habit.can_move or self._fault.is_false_alarm or self._is_command
 
-    def _judge_silence(self, cdrs: dict[Call | None, audit.Cdr]) -> LoadTestJsonReport:
+    def _judge_silence(self, cdrs: dict[Call | None, Cdr]) -> LoadTestJsonReport:
         """Check each call's silence against the limit or its CDR, and return the figures of each habit."""
         by_habit: dict[str, LoadTestJsonReport] = {}
         for call, silence_s in self._silence_s.items():
@@ -158,7 +160,7 @@ class _Trial:
             is_short = silence_s <= self._limit_s + _REMEDY_S * needs_remedy
             is_explained = not self._must_have_audio(call) and audit.explains_silence(cdrs.get(call, {}), silence_s)
             if not (is_short or is_explained):
-                self.violations.append(audit.Violation(f"silent for {silence_s:.1f} s with habit {call.habit}", call))
+                self.violations.append(Violation(f"silent for {silence_s:.1f} s with habit {call.habit}", call))
             row = by_habit.setdefault(call.habit.value, {"longest_silence_s": 0, "moved": 0, "silent_with_cause": 0})
             row["longest_silence_s"] = max(row["longest_silence_s"], round(silence_s, 2))
             row["moved"] += bool((cdrs.get(call, {}).get("media") or {}).get("moves"))
@@ -172,16 +174,16 @@ class _Trial:
             self._parties.scheduler.call_later(index / _CALLS_PER_SECOND / 2, self._traffic.end_call, call)
         self._parties.run_until(lambda: all(call.has_ended for call in self._calls), _TIMEOUT_S)
         self._parties.run_until(lambda: len(audit.read_cdrs(files)) >= len(self._calls), _TIMEOUT_S)
-        verdict = audit.audit_traffic(self._traffic, files, lambda _: False, lambda _: False, excused)
+        verdict = audit.audit_traffic(self._traffic, audit.read_cdrs(files), recoveries=excused)
         self.violations += verdict.violations
         if verdict.cdrs_dropped_by_merge:
-            self.violations.append(audit.Violation(f"{verdict.cdrs_dropped_by_merge} calls have two CDRs"))
+            self.violations.append(Violation(f"{verdict.cdrs_dropped_by_merge} calls have two CDRs"))
         if any(node.count_tracebacks() for node in self._pair.nodes):
-            self.violations.append(audit.Violation("a node has logged a bug"))
+            self.violations.append(Violation("a node has logged a bug"))
         cdrs = {self._traffic.find_call_by_dialled_uri(cdr["callee"]): cdr for cdr in audit.read_cdrs(files)}
         media = {call: cdr.get("media") or {} for call, cdr in cdrs.items()}
         unmarked = [call for call in self._calls if _has_moved(call) and not media.get(call, {}).get("moves")]
-        self.violations += [audit.Violation("the CDR does not show the move", call) for call in unmarked]
+        self.violations += [Violation("the CDR does not show the move", call) for call in unmarked]
         stated_s = [media.get(call, {}).get("seconds_without_relay", 0) for call in self._calls]
         return {"median_in_cdrs_s": round(median(stated_s), 2)} | self._judge_silence(cdrs)
 
@@ -189,7 +191,7 @@ class _Trial:
         since = time.monotonic()
         self._parties.run_until(lambda: all(_has_audio(call, since) for call in calls), _TIMEOUT_S)
         silent = [call for call in calls if not _has_audio(call, since)]
-        self.violations += [audit.Violation(f"no two-way audio {when} the fault", call) for call in silent]
+        self.violations += [Violation(f"no two-way audio {when} the fault", call) for call in silent]
 
 
 def _silence_limit_s(calls: int, transport: str, fault: str) -> float:

@@ -32,8 +32,10 @@ from typing import Final
 from loadtests.machine.namespaces import PHONES_NAMESPACE
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.audio import Reception, count_silence_s
+from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.setup import read_code_blocks, replace_patterns
+from loadtests.reliability.ledger.violations import Violation
 from loadtests.reliability.silence.deployment import AnchoringPair, add_deployment_options, deploy
 from loadtests.reliability.silence.recorded_calls import EVENTS, Conversation, RecordedCalls
 from loadtests.reliability.silence.sipp_recorder import RecordingSession, SippRecorder, Track
@@ -54,7 +56,7 @@ class _Trial:
         assert isinstance(parties.traffic, RecordedCalls)
         self._pair, self._parties, self._traffic, self._recorders = pair, parties, parties.traffic, recorders
         self._conversations: list[Conversation] = []
-        self.violations: list[audit.Violation] = []
+        self.violations: list[Violation] = []
 
     def start(self, user_count: int) -> None:
         """Start the nodes, and add the manual's recorders to them."""
@@ -76,7 +78,7 @@ class _Trial:
         return {each: by_call_id[each.call_id] for each in self._conversations}
 
     def _fail(self, text: str, conversations: list[Conversation]) -> None:
-        self.violations += [audit.Violation(f"{each.event}: {text}", each.call) for each in conversations]
+        self.violations += [Violation(f"{each.event}: {text}", each.call) for each in conversations]
 
     def _expect(self, text: str, list_failures: Callable[[], list[Conversation]]) -> None:
         deadline = time.monotonic() + _TIMEOUT_S
@@ -188,7 +190,7 @@ class _Trial:
         for index, each in enumerate(self._conversations):
             self._parties.scheduler.call_later(index / _CALLS_PER_SECOND / 4, each.legs[0].agent.hang_up, each.legs[0])
 
-        def read_summaries() -> dict[str, audit.Cdr]:
+        def read_summaries() -> dict[str, Cdr]:
             return {cdr["call_id"]: cdr["siprec"] for cdr in audit.read_cdrs(files) if "siprec" in cdr}
 
         self._expect(
@@ -198,14 +200,12 @@ class _Trial:
         self._fail("a session was not ended", [x for x in groups if not all(each.has_ended for each in groups[x])])
         self._fail("a track has another party's tone", [x for x in groups if _has_foreign_tone(x, groups[x])])
         if any("recorder@" in cdr["callee"] for cdr in audit.read_cdrs(files)):
-            self.violations.append(audit.Violation("a recorder has a CDR"))
+            self.violations.append(Violation("a recorder has a CDR"))
         if any(node.count_tracebacks() for node in self._pair.nodes):
-            self.violations.append(audit.Violation("a node has logged a bug"))
+            self.violations.append(Violation("a node has logged a bug"))
         documents = {text for session in self._list_sessions() for text in session.documents} if schema else set()
         validator = import_module("xmlschema").XMLSchema(schema, allow="local") if schema else None
-        self.violations += [
-            audit.Violation(str(x)) for text in documents if validator for x in validator.iter_errors(text)
-        ]
+        self.violations += [Violation(str(x)) for text in documents if validator for x in validator.iter_errors(text)]
         stated_s = [summary["seconds_unrecorded"] for summary in read_summaries().values()] or [0]
         return {"calls": len(groups), "median_in_cdrs_s": round(median(stated_s), 2), "validated": len(documents)}
 

@@ -156,7 +156,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
         "longest_silence_s": round(max(map(audit.measure_silence_s, calls)), 1),
-        "excused": len(verdict.excused),
+        "excused": verdict.excused_call_count,
         "problems": problems[:20],
     }
     return report, not problems

@@ -19,9 +19,10 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.habits import Habit, parse_habits
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
+from loadtests.reliability.ledger.violations import Violation
+from tests.simulation.nodes.corruptions import find_unnoticed_corruptions
 from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
@@ -51,7 +52,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")
     parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
     parser.add_argument("--full", action="store_true", help="with --trace: whole messages")
-    parser.add_argument("--verbose", action="store_true", help="also list what is tolerated")
+    parser.add_argument("--verbose", action="store_true", help="also list the excused violations")
+    parser.add_argument("--corrupt", action="store_true", help="check that the ledger notices each corrupted CDR")
     return parser.parse_args()
 
 
@@ -79,18 +81,20 @@ def main() -> int:
             if options.short:
                 scenario = scenario.shortened()
             simulation = Simulation(scenario, machine, Path(directory), options.trace)
-            violations, excused, superseded = simulation.run()
+            violations, excused, superseded = result = simulation.run()
+            if options.corrupt:
+                violations += find_unnoticed_corruptions(simulation)
             if options.trace:
                 print_trace(simulation, violations, options.full)
             for violation in violations:
                 print(f"{scenario}: {violation}", flush=True)
-            if options.verbose and (excused or superseded):
-                print(f"{scenario}: {len(excused)} calls excused, {superseded} CDRs superseded")
+            if options.verbose:
+                print(*(f"{scenario}: excused: {violation}\n" for violation in excused), sep="", end="")
             totals.update(
                 seeds=1,
                 failed_seeds=int(bool(violations)),
                 calls=len(simulation.calls),
-                excused_calls=len(excused),
+                excused_calls=result.excused_call_count,
                 superseded_cdrs=superseded,
             )
     print(json.dumps(totals))

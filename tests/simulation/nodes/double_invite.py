@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Final
 
-from loadtests.reliability.ledger.audit import Violation
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
+from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.faults import SYNC_S, Steps
 from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_command
 

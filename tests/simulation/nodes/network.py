@@ -51,7 +51,7 @@ class Network:
         self.address_changes: list[float] = []
         self.overlaps: list[float] = []  # when a node sent a message while its peer was active
         self.checkers: dict[UserAgent, tuple[DialogChecker, OfferAnswerChecker]] = {}
-        self.unanchored: list[str] = []  # the messages that have shown one party the address of another
+        self.unanchored: list[tuple[Call | None, str]] = []  # the messages that show one party the address of another
         self._ended_sessions: set[tuple[UserAgent, bytes]] = set()
         self.visits: dict[Call, list[tuple[float, int]]] = defaultdict(list)  # time and node, or 0 if it was lost
         self.lines: list[tuple[Call | None, str, bytes]] | None = [] if is_tracing else None
@@ -141,7 +141,8 @@ class Network:
         (dialog_checker, sdp_checker), message = self.checkers[agent], parse(data)
         dialog_checker.observe(message, is_sent)
         if not is_sent and any(b"c=IN IP4 %b\r" % host.encode() in data for host in _PARTY_HOSTS):
-            self.unanchored.append(f"at {self.scheduler.now:.3f} s, {describe_message(agent, 'gets', data)}")
+            text = f"at {self.scheduler.now:.3f} s, {describe_message(agent, 'gets', data)}"
+            self.unanchored.append((self.traffic.find_call_of_message(agent, data), text))
         if message.method == "BYE":  # it ends the session (RFC 3261 §15), so a late retransmission's SDP means nothing
             self._ended_sessions.add((agent, message.call_id))
         if (agent, message.call_id) not in self._ended_sessions:

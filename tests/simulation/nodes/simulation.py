@@ -6,17 +6,27 @@ import random
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import cycle, islice
+from itertools import cycle, islice, product
+from math import inf
 from pathlib import Path
 from typing import Final
 
 from loadtests.reliability.ledger import audit, setup
-from loadtests.reliability.ledger.audit import Violation
+from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, GATEWAY_IP_BY_ROLE, Call
+from loadtests.reliability.ledger.violations import (
+    Excuse,
+    Kind,
+    Violation,
+    apply_excuses,
+    excuse_lost_messages,
+    excuse_split_brain,
+    excuse_unreplicated_change,
+)
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults, Steps
-from tests.simulation.nodes.link_faults import LINK_FAULTS, run_link_fault
+from tests.simulation.nodes.link_faults import LINK_FAULTS, MAX_SILENCE_S, run_link_fault
 from tests.simulation.nodes.network import Network
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.support.cluster.simulated_machine import Machine
@@ -101,6 +111,7 @@ class Simulation:
             network.add_node(SimulatedNode(number, home, network, settings, node_policy))
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
+        self._lossy_periods: list[tuple[float, float]] = []  # the outages in which most packets got through
 
     def _build_policy(self) -> str:
         return setup.build_policy()
@@ -114,11 +125,13 @@ class Simulation:
             for name in self.scenario.faults or ("",):
                 self._run_fault(name)
             self._wait_until_idle()
-            if self._audit_calls().is_any_cdr_missing:
+            if self.audit_calls(self.read_cdrs()).is_any_cdr_missing:
                 self._wait(LATE_CDR_S)
             self._trace_cdrs()
-            result = self._audit_calls()
-            result.violations.extend([*self._audit_nodes(), *self._audit_pair()])
+            result = self.audit_calls(self.read_cdrs())
+            violations, excused = apply_excuses([*self._audit_nodes(), *self._audit_pair()], self._list_excuses())
+            result.violations.extend(violations)
+            result.excused.extend(excused)
             return result
         finally:
             for node in self.network.nodes:
@@ -147,6 +160,8 @@ class Simulation:
             if self.network.random.random() < seconds / 4:
                 self._start_call_within(seconds)
             self._wait(seconds)
+        if name == "active-lossy":
+            self._lossy_periods.append(self.faults.outages[-1])
 
     def _start_fault(self, name: str) -> Steps:
         if name in LINK_FAULTS:
@@ -164,11 +179,23 @@ class Simulation:
 
     # -- The audit ---------------------------------------------------------------------------------
 
-    def _audit_calls(self) -> audit.AuditResult:
-        files = [node.directory / setup.CDR_FILE for node in self.network.nodes]
-        excuses = self._had_unreplicated_changes, self._alternated_in_split_brain
+    def read_cdrs(self) -> list[Cdr]:
+        """Return the CDRs of both nodes."""
+        return audit.read_cdrs(node.directory / setup.CDR_FILE for node in self.network.nodes)
+
+    def audit_calls(self, cdrs: list[Cdr]) -> audit.AuditResult:
+        """Compare the calls with their plans and with these CDRs."""
         recoveries = [*self.faults.media_recoveries, *self.faults.outages]
-        return audit.audit_traffic(self.network.traffic, files, *excuses, recoveries)
+        return audit.audit_traffic(self.network.traffic, cdrs, self._list_excuses(), recoveries)
+
+    def _list_excuses(self) -> list[Excuse]:
+        return [
+            excuse_unreplicated_change(self._had_unreplicated_changes),
+            excuse_split_brain(self._alternated_in_split_brain),
+            excuse_lost_messages(self._was_signalling_in_outage),
+            Excuse("relay stall", frozenset({Kind.FAILED, Kind.NOT_ANCHORED}), self._has_sent_sdp_during_stall),
+            Excuse("answer during a relay stall", frozenset({Kind.SILENT}), self._is_silent_only_until_relay_has_sdp),
+        ]
 
     def _trace_cdrs(self) -> None:
         for node in self.network.nodes:
@@ -176,12 +203,15 @@ class Simulation:
                 call = self.network.traffic.find_call_by_dialled_uri(cdr["callee"])
                 self.network.trace(f"node {node.number} has the CDR {cdr}", call)
 
+    def _was_signalling_in_outage(self, call: Call) -> bool:
+        """Return True if a call lost a SIP message, or was still being set up, while no node could serve properly."""
+        periods = [(time, time) for time, node in self.network.visits[call] if not node]
+        for each in filter(None, (call, call.transfer_target_call)):
+            periods += [(leg.started_at, leg.final_response_at or inf) for leg in each.legs]
+        return any(first <= end and start <= last for start, end in self.faults.outages for first, last in periods)
+
     def _had_unreplicated_changes(self, call: Call) -> bool:
-        """Return True if a node handled the call just before it lost its peer, or if the call met an outage."""
-        if any(start <= time <= end for start, end in self.faults.outages for time, _ in self.network.visits[call]):
-            return True
-        if self._has_sent_sdp_during_stall(call):
-            return True
+        """Return True if a node handled the call just before it lost its peer."""
         return any(
             node == cut_node and cut_at - UNREPLICATED_S <= time <= cut_at
             for cut_at, cut_node in self.faults.replication_cuts
@@ -196,6 +226,13 @@ class Simulation:
         periods += [(call.transferred_at, call.transferred_at), (call.held_at, call.held_at)]
         return any(first <= end and start <= last for start, end in self.faults.relay_stalls for first, last in periods)
 
+    def _is_silent_only_until_relay_has_sdp(self, call: Call) -> bool:
+        """Return True if the relay missed one of a call's SDPs, and the call had audio once the stall was over."""
+        recoveries = [*self.faults.media_recoveries, *self.faults.relay_stalls]
+        parts = filter(None, (call, call.transfer_target_call))
+        silence_s = max(audit.measure_silence_s(part, recoveries) for part in parts)
+        return self._has_sent_sdp_during_stall(call) and silence_s <= audit.MAX_OTHER_SILENCE_S
+
     def _alternated_in_split_brain(self, call: Call) -> bool:
         """Return True if both nodes handled the call while they could not reach each other."""
         return any(
@@ -203,11 +240,20 @@ class Simulation:
             for start, end in self.faults.split_brains
         )
 
+    def _find_gaps_under_loss(self) -> Iterator[Violation]:
+        """Yield the silences under packet loss that are longer than a failover. Loss explains only short gaps."""
+        for call, (loss_start, loss_end) in product(self.calls.values(), self._lossy_periods):
+            original = call.call_before_transfer or call
+            if original.problems or any(leg.end_cause == "no ACK" for leg in original.legs):
+                continue
+            for start, end in audit.list_packet_gaps(call):
+                if min(end, loss_end) - max(start, loss_start) > MAX_SILENCE_S:
+                    yield Violation(f"under packet loss, from {start:.1f} to {end:.1f}", call, Kind.SILENT)
+
     def _audit_pair(self) -> Iterator[Violation]:
         yield from map(Violation, self.faults.problems)
-        yield from (
-            Violation(f"not anchored: {text}") for text in self.network.unanchored if not self.faults.relay_stalls
-        )
+        yield from (Violation(text, call, Kind.NOT_ANCHORED) for call, text in self.network.unanchored)
+        yield from self._find_gaps_under_loss()
         if {*self.scenario.faults} == {"relay-stall"}:
             calls = [call for call in self.calls.values() if not self._has_sent_sdp_during_stall(call)]
             plain = [call for call in calls if call.caller and not (call.held_at or call.transferred_at)]

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.reliability.ledger import audit
+from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.__main__ import TMPFS_DIR, print_trace
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
@@ -40,7 +41,7 @@ class UnpluggedSimulation(Simulation):
 
 def run_unplugged(
     kind: type[UnpluggedSimulation], seed_count: int, is_tracing: bool, faults: Sequence[str] = ("active-unplugged",)
-) -> Iterator[tuple[Simulation, list[audit.Violation]]]:
+) -> Iterator[tuple[Simulation, list[Violation]]]:
     """Run each seed with each link fault, print the ledger's violations, and yield them with the simulation."""
     machine = Machine()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as home, machine.installed(2_048):

@@ -34,6 +34,6 @@ def test_silence_is_accepted_only_during_a_recovery(lost_by_caller, lost_by_call
     traffic = SimulatedTraffic(Scheduler(), print, 1)
     call, agent = traffic.plan_call("mobile", hides_topology=False), traffic.gateways["south"]
     call.caller, call.callees, call.hung_up_at = talk(agent, lost_by_caller), [talk(agent, lost_by_callee)], 20
-    verdict = audit.audit_traffic(traffic, [], lambda _: False, lambda _: False, [(5, 10)])
+    verdict = audit.audit_traffic(traffic, [], recoveries=[(5, 10)])
     assert audit.measure_silence_s(call) == seconds
     assert any(violation.text.startswith("silent") for violation in verdict.violations) != is_accepted

@@ -1,0 +1,128 @@
+"""Compares a call's CDRs with what the messages of its parties prove. No fault of the network changes these rules.
+
+| The parties' messages | The CDR |
+|---|---|
+| A callee got the INVITE | Exists, and names the payer |
+| The caller got a 2xx, or a callee got the ACK for one | Is answered, and names that callee's gateway |
+| No callee sent a 2xx | Is not answered, and has the caller's status unless it is marked as inferred |
+| Both parties were in the call | Lasts at least that long, unless it says that no node saw the end |
+| Both parties had left the call | Lasts no longer |
+
+If the node that forwarded a 2xx could not tell its peer, the answer may have the time of a retransmission of that 2xx.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Leg
+from loadtests.reliability.ledger.traffic import Call
+from loadtests.reliability.ledger.violations import Kind, Violation
+
+Cdr = Mapping[str, Any]
+
+PING_INTERVAL_S: Final = 30.0  # the default, which the tutorial keeps
+_DURATION_TOLERANCE_S: Final = 1.0
+
+
+class Course(NamedTuple):
+    """What decides which of a call's messages mark its answer and its end."""
+
+    has_failed: bool  # it did not go as planned, so a party may have left it at any time
+    is_unreplicated: bool  # one node may lack what the other has seen
+
+
+def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], course: Course) -> Iterator[Violation]:
+    """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties observed."""
+    late_answers = _select_late_answers(call, cdrs)
+    own_cdrs = [cdr for cdr in cdrs if cdr not in late_answers] or late_answers
+    if len(own_cdrs) > 1:
+        yield Violation(str([_summarize(cdr) for cdr in cdrs]), call, Kind.CDR_CONFLICT)
+    elif not own_cdrs and call.callees:
+        yield Violation("", call, Kind.CDR_MISSING)
+    elif own_cdrs:
+        for error in _find_errors(call, own_cdrs[0], course):
+            yield Violation(f"{error}, but it says {_summarize(own_cdrs[0])}", call, Kind.CDR_WRONG)
+
+
+def _select_late_answers(call: Call, cdrs: Sequence[Cdr]) -> list[Cdr]:
+    """Return the CDRs that rightly show a gateway whose answer the call could no longer take (rule R31)."""
+    late = [cdr for cdr in cdrs if cdr["reason"] == "SIP Race Condition" and not cdr["duration"]]
+    hung_up = {leg.agent.role for leg in call.answered_legs if leg.ended_at}
+    spare_answers = len(call.answered_legs) - sum(cdr["code"] == 200 for cdr in cdrs if cdr not in late)
+    by_gateway = {_last_gateway(cdr): cdr for cdr in late if _last_gateway(cdr) in hung_up}
+    return [*by_gateway.values()][: max(spare_answers, 0)]
+
+
+def _find_errors(call: Call, cdr: Cdr, course: Course) -> Iterator[str]:
+    if call.billed_user and call.callees and cdr["billed_to"] != f"{call.billed_user}@{DOMAIN}":
+        yield f"the payer is {call.billed_user}"
+    if cdr["code"] != 200:
+        yield from _find_errors_of_failure(call, cdr)
+    elif not call.answered_legs:
+        yield "no callee answered"
+    else:
+        callee = _find_billed_callee(call, cdr)
+        yield from _find_routing_errors(call, callee, cdr)
+        shortest_s, longest_s = _bound_duration_s(call, callee, cdr, course)
+        if not shortest_s - _DURATION_TOLERANCE_S <= cdr["duration"] <= longest_s + _DURATION_TOLERANCE_S:
+            yield f"the call lasted {shortest_s:.1f} to {longest_s:.1f} s"
+
+
+def _find_errors_of_failure(call: Call, cdr: Cdr) -> Iterator[str]:
+    """Yield what is wrong with a CDR that says that a call was not answered."""
+    caller_status = call.caller.invite_final_status if call.caller else 0
+    if caller_status == 200 or (call.caller is None and any(leg.first_acked_at for leg in call.answered_legs)):
+        yield "the call was answered"
+    elif cdr["duration"]:
+        yield "the call was not answered"
+    elif caller_status > TIMEOUT_PSEUDO_STATUS and cdr["code"] != caller_status and "inferred" not in cdr:
+        yield f"the caller got {caller_status}"
+
+
+def _find_billed_callee(call: Call, cdr: Cdr) -> Leg:
+    """Return the callee with which the caller was connected. If the caller cannot tell, the CDR may name any."""
+    legs = call.answered_legs
+    connected = [leg for leg in legs if call.caller and call.caller.to_header.endswith(f"tag={leg.local_tag}")]
+    named = [leg for leg in legs if leg.local_tag == cdr["callee_tag"]]
+    return (connected or named or legs)[0]
+
+
+def _find_routing_errors(call: Call, callee: Leg, cdr: Cdr) -> Iterator[str]:
+    role = callee.agent.role
+    if _last_gateway(cdr) != ("" if role == "phone" else role):
+        yield f"{role} answered"
+    elif role != "phone" and cdr["number"] != call.dialled_number:
+        yield f"the number is {call.dialled_number}"
+
+
+def _bound_duration_s(call: Call, callee: Leg, cdr: Cdr, course: Course) -> tuple[float, float]:
+    """Return the shortest and the longest duration that agree with the parties' messages."""
+    original = call.call_before_transfer or call
+    target = original.transfer_target_call
+    legs = [*filter(None, [original.caller]), callee, *(target.answered_legs if target else ())]
+    longest_s = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs) - callee.final_response_at
+    if not all(leg.ended_at for leg in legs):
+        longest_s = float("inf")  # the ledger reports that leg
+    is_confirmed = callee.first_acked_at if call.caller is None else call.caller.invite_final_status == 200
+    if not is_confirmed:
+        return 0.0, longest_s
+    confirmed_at = callee.first_acked_at if call.caller is None else call.caller.final_response_at
+    if course.is_unreplicated:
+        confirmed_at = max(confirmed_at, callee.last_acked_at)
+    left_at = original.hung_up_at
+    if course.has_failed:
+        left_at = min((leg.ended_at for leg in legs if leg.ended_at), default=0.0)
+    if "end" in cdr.get("inferred", ()) and not any(leg.bye_status == 200 for leg in legs):
+        left_at -= PING_INTERVAL_S  # without a BYE, the call is billed until its last ping (rule R32)
+    return max(left_at - confirmed_at, 0.0), longest_s
+
+
+def _last_gateway(cdr: Cdr) -> str:
+    return str(cdr["gateways"]).rpartition(" ")[2]
+
+
+def _summarize(cdr: Cdr) -> str:
+    names = "did", "code", "duration", "reason", "gateways", "number", "billed_to", "inferred"
+    return " ".join(str(cdr[name]) for name in names if cdr.get(name, "") != "")
