@@ -144,6 +144,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Processes keep restarting, or sipherd has hit a bug, on {{ $labels.instance }}."
+      - alert: SipherdPolicyFailing
+        expr: increase(sipherd_policy_errors_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The policy raises errors on {{ $labels.instance }}. Search its log for `policy failed`."
+      - alert: SipherdPolicyFailingOften
+        expr: increase(sipherd_policy_errors_total[5m]) > 10
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Requests get 500 on {{ $labels.instance }}, because the policy fails. Undo its last change."
       - alert: SipherdTaskFailing
         expr: sum without (reason) (rate(sipherd_task_failures_total[5m])) / rate(sipherd_task_seconds_count[5m]) > 0.1
         for: 2m

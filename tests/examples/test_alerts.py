@@ -58,6 +58,8 @@ queue_delay_seconds_bucket{le="0.1"}             0+100
 queue_delay_seconds_bucket{le="0.01"}            0+100 0+90  Slow
 restarts_total                                   5     5+1   Crashing
 internal_errors_total                            5     5+1   Crashing
+policy_errors_total                              5     5+1   PolicyFailing
+policy_errors_total                              5     5+3   PolicyFailing PolicyFailingOften
 task_seconds_count{task="enum"}                  0+100
 task_failures_total{task="enum",reason="crash"}  0+9   0+11  TaskFailing
 task_restarts_total{task="enum"}                 5     5+1   TaskRestarting

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Collection, Iterator
+from difflib import get_close_matches
 from typing import Final
 
+from proxy.api.public.values import User
 from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_blocking import blocking_call_warnings
 
@@ -19,11 +21,19 @@ _DESCRIPTION_BY_PARAMETER_TYPE: Final[dict[object, str]] = {int: "a number", flo
 # types that are not callable
 _NON_CALLABLE_TYPES: Final = {bool, bytes, dict, float, int, list, str, tuple}
 _BYTES_METHODS_TAKING_STR: Final = {"decode", "hex"}  # bytes methods that take str arguments
+# IANA's registry. A policy may handle other methods too, so only one that resembles these is a typing error.
+_SIP_METHODS: Final = (
+    *("ACK", "BYE", "CANCEL", "INFO", "INVITE", "MESSAGE", "NOTIFY"),
+    *("OPTIONS", "PRACK", "PUBLISH", "REFER", "REGISTER", "SUBSCRIBE", "UPDATE"),
+)
+_VENDOR_METHODS: Final = ("BENOTIFY", "SERVICE", "KDMQ", "PING")
+_MIN_METHOD_SIMILARITY: Final = 0.65
 LintWarning = tuple[ast.expr, str]
 
 
 def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
     """Yield every lint warning as (AST node, message)."""
+    yield from _check_user_parameters(analysis)
     for text in analysis.sources:
         for node in ast.walk(text.tree):
             if isinstance(node, ast.Compare) and len(node.ops) == 1:
@@ -40,9 +50,43 @@ def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
                 yield from _check_str_bytes_mix_in_arguments(analysis, node)
                 yield from _check_argument_types(analysis, node)
                 yield from _check_called_property(analysis, node)
+                yield from _check_handler_methods(analysis, node)
                 yield from blocking_call_warnings(analysis, node)
             elif isinstance(node, ast.Match):
                 yield from _check_match_statement(analysis, node)
+
+
+def _check_user_parameters(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
+    """Warn about a misspelt attribute of a parameter to which every call passes the authenticated user, or None."""
+    types_by_parameter: dict[tuple[ast.AST, str], set[type | None]] = {}
+    for call in analysis.call_nodes:
+        if isinstance(call.func, ast.Name) and (function := analysis.resolve_called_function(call)):
+            names = [parameter.arg for parameter in (*function.args.posonlyargs, *function.args.args)]
+            arguments = [*zip(names, call.args, strict=False), *((x.arg or "", x.value) for x in call.keywords)]
+            for name, argument in arguments:
+                if not (isinstance(argument, ast.Constant) and argument.value is None):
+                    types_by_parameter.setdefault((function, name), set()).add(analysis.infer_expression_type(argument))
+    for (scope, name), types in types_by_parameter.items():
+        uses = [node for node in ast.walk(scope) if isinstance(node, ast.Name) and node.id == name]
+        if types != {User} or not all(isinstance(use.ctx, ast.Load) for use in uses):
+            continue
+        for use in (use for use in uses if analysis.defining_scope(use) is scope):
+            parent = analysis.parent_node(use)
+            if isinstance(parent, ast.Attribute) and not hasattr(User, parent.attr):
+                hint = "".join(f": write `{each}`" for each in get_close_matches(parent.attr, dir(User), 1))
+                yield parent, f"`{name}` has no attribute `{parent.attr}`{hint}"
+
+
+def _check_handler_methods(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
+    """Warn about a misspelt method in `@on_request` or `@on_in_dialog`, whose handler would never run."""
+    if ast.unparse(call.func).rpartition(".")[2] not in ("on_request", "on_in_dialog"):
+        return
+    for argument in call.args:
+        value = analysis.static_value(argument.value if isinstance(argument, ast.Starred) else argument)
+        for method in value if isinstance(value, tuple | list | set | frozenset) else [value]:
+            if isinstance(method, str) and method not in (*_SIP_METHODS, *_VENDOR_METHODS):
+                for similar in get_close_matches(method, _SIP_METHODS, 1, _MIN_METHOD_SIMILARITY):
+                    yield argument, f'"{method}" is not a SIP method, so its handler never runs: write "{similar}"'
 
 
 def _check_str_bytes_mix_in_comparison(

@@ -807,3 +807,21 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
     policy = run_script(compile_script(script), script)
     # a media server plays the music
     assert list(script_config_warnings(policy, script, load_config(file))) == []
+
+
+@pytest.mark.parametrize(
+    ("methods", "attribute", "expected"),
+    [
+        ('"INVITE", "MESSAGE", "KDMQ", "BENOTIFY", "SHOUT"', "aor", []),
+        ('"INVTE"', "aor", ['2: "INVTE" is not a SIP method, so its handler never runs: write "INVITE".']),
+        ('"INVITE"', "aro", ["7: `user` has no attribute `aro`: write `aor`."]),
+    ],
+)
+def test_misspelt_method_or_attribute_of_the_user_gives_warning(methods, attribute, expected, tmp_path):
+    file = write_policy(
+        tmp_path,
+        f"import sipherd\n@sipherd.on_request({methods})\nasync def call(request):\n    route(request, None)\n"
+        f"    route(request, await request.authorize())\ndef route(request, user):\n    print(user.{attribute})\n",
+    )
+    assert lint_findings(file, warnings=True) == expected
+    assert lint_findings(file) == [], "a warning does not block a reload"
