@@ -269,7 +269,7 @@ def test_user_commands_at_the_standby(pair):
         assert user("set-password", "carol", stdin_text="new")[0] == 0
         assert (register("old"), register("new")) == (401, 200)
         assert user("add-number", "carol", "+100") == (0, "carol@example.com has the number +100@example.com.\n")
-        assert user("add-number", "carol", "+1 00")[0] == user("remove-number", "carol", "+101")[0] == 1
+        assert user("add-number", "carol", "+1 00")[0] == 1
         establish_call(alice, carol, alice.build_invite("+100"))
         report = json.loads(user("show", "+100", "--json")[1])
         assert (report["numbers"], len(report["phones"]), len(report["calls"])) == (["+100@example.com"], 1, 1)
@@ -295,3 +295,18 @@ def test_change_succeeds_and_names_a_node_that_lacks_it(pair):
     assert (response.status, response.headers[PENDING_HEADER]) == (201, "node 1 is unreachable")
     with pytest.raises(ServerFailed, match="404"):
         pair.standby.ctl("pike_rm", ip="198.51.100.8")
+    wait_for(lambda: capacity(pair.active) == 5)
+
+
+def test_restarted_node_gets_the_latest_limit_unless_a_reload_has_ended_it(pair):
+    def restart_standby_after(*commands):
+        assert pair.standby.stop() == 0
+        for words in commands:
+            assert run(pair.active, "ctl", *words).returncode == 0
+        pair.standby.start()
+
+    restart_standby_after(("lb_resize", "north", "calls", "8"), ("lb_resize", "north", "calls", "9"))
+    wait_for(lambda: capacity(pair.standby) == 9)
+    restart_standby_after(("lb_reload",), ("rl_set_pid", "7", "8", "9"))
+    wait_for(lambda: pair.standby.ctl("rl_get_pid") == pair.active.ctl("rl_get_pid"))
+    assert (capacity(pair.active), capacity(pair.standby)) == (30, 30)

@@ -14,6 +14,7 @@ from loadtests.machine.ports import find_free_port
 from tests.support.servers.process_harness import Server, wait_for
 from tests.support.streams.pki import certificate
 from workers.cli.command_line import run_command
+from workers.control.client import send_command
 from workers.control.commands import commands_by_topic
 from workers.control.commands.declaration import get_declaration
 
@@ -108,6 +109,12 @@ def test_commands_are_logged_without_secrets(node):
     assert node.audit(operator="anna", source="127.0.0.1", action="table_set", key="bob", result="OK")
     assert node.audit(operator="anna", action="ul_rm_contact", aor="bob", result="404")
     assert node.audit(operator=pwd.getpwuid(os.geteuid()).pw_name, source=f"pid:{os.getpid()}", action="log_level")
+
+
+def test_sudo_user_is_logged(node, monkeypatch):
+    monkeypatch.setenv("SUDO_USER", "ben")
+    send_command(node.runtime_dir, "audit_note", ["by sudo"])
+    assert node.audit(operator=pwd.getpwuid(os.geteuid()).pw_name, sudo_user="ben", text="by sudo")
 
 
 @pytest.mark.parametrize(("account", "status", "result"), [("support", 403, "403"), ("anna", 303, "OK")])

@@ -4,12 +4,16 @@ The body of a PEER_COMMAND frame is the JSON array [ID, method, params, operator
 PEER_COMMAND_RESULT frame: with [ID, null] at once, and with [ID, JSON-RPC response] when the command has ended. Later
 versions may append fields. Nothing is retransmitted, because the requester reports what it could not confirm. The
 peer's control process decides which commands it accepts this way.
+
+A lasting command has its `LastingCommand` as a fifth field. The list of them travels as the result ["lasting", null,
+commands], which version 1.2 ignores.
 """
 
 from __future__ import annotations
 
 import os
 import socket
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -21,6 +25,7 @@ from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.errors import BadClusterFrame
+from workers.clusterer.lasting_commands import MAX_LASTING_COMMANDS, LastingCommand, LastingCommands
 from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
@@ -32,7 +37,7 @@ from workers.runtime.peer_commands import (
     PeerOutcome,
     PeerRequest,
 )
-from workers.system.clocks import monotonic_ms
+from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
 _MESSAGE_PREFIX: Final = bytes((InternalMessage.PEER_COMMAND,))
@@ -40,6 +45,10 @@ _ACK_TIMEOUT_MS: Final = int(PEER_ACK_TIMEOUT_S * 1_000)
 _RESULT_TIMEOUT_MS: Final = int(PEER_RESULT_TIMEOUT_S * 1_000)
 MAX_RUNNING_PEER_COMMANDS: Final = 16
 _MAX_RESPONSE_BYTES: Final = 1_000  # those of 63 peers fit into one datagram
+_LASTING_ID: Final = "lasting"
+_LASTING_INTERVAL_MS: Final = 2_000
+_LASTING_COMMANDS_PER_FRAME: Final = 50
+_MAX_CATCH_UP_ATTEMPTS: Final = 5  # a starting node may not have loaded its gateways yet
 
 
 @dataclass
@@ -55,6 +64,7 @@ class _Outgoing:
     is_sent: bool = False
     accepted_by: set[int] = field(default_factory=set)
     outcomes: list[PeerOutcome] = field(default_factory=list)
+    lasting: LastingCommand | None = None
 
     def end(self, node: int, problem: str = "", response: dict[str, Any] | None = None) -> None:
         """Record the outcome for a peer."""
@@ -70,6 +80,7 @@ class _Incoming:
     request_id: str
     connection: socket.socket
     deadline: int
+    lasting: LastingCommand | None
 
 
 class PeerCommandRelay:
@@ -79,6 +90,10 @@ class PeerCommandRelay:
         self._topology, self._context = topology, topology.process_context
         self._outgoing: dict[str, _Outgoing] = {}
         self._incoming: list[_Incoming] = []
+        self._lasting = LastingCommands(topology.saved_state)
+        self._next_lasting_at = 0
+        self._missed: dict[str, tuple[LastingCommand, int]] = {}  # by key, with the node that has reported each
+        self._failed_attempts: Counter[tuple[str, int]] = Counter()
         topology.cluster_created_callbacks.append(self._register_handlers)
 
     def _register_handlers(self, cluster: Cluster) -> None:
@@ -91,6 +106,11 @@ class PeerCommandRelay:
             self._advance(request_id, now)
         for incoming in list(self._incoming):
             self._read_response(incoming, now)
+        if self._lasting.commands and now >= self._next_lasting_at and not self._outgoing:
+            self._next_lasting_at = now + _LASTING_INTERVAL_MS
+            self._send_lasting_commands()
+        if self._missed and not self._incoming:
+            self._catch_up(now)
 
     def _send_frame(self, nodes: set[int], kind: FrameKind, fields: list[Any]) -> None:
         for cluster, link in links_to_reachable_peers(self._topology.clusters.values()):
@@ -107,7 +127,14 @@ class PeerCommandRelay:
         request = PeerRequest(*fields)
         position = self._context.tables.change_ring.head_position
         nodes = self._select_nodes(request)
-        self._outgoing[request_id] = _Outgoing(bytes.fromhex(reply_address), request, nodes, position, monotonic_ms())
+        outgoing = _Outgoing(bytes.fromhex(reply_address), request, nodes, position, monotonic_ms())
+        if request.lasting_key:
+            issued_at = self._lasting.choose_time(wall_ms())
+            outgoing.lasting = LastingCommand(
+                issued_at, request.lasting_key, request.ends, request.method, request.params or {}, request.operator
+            )
+            self._lasting.add(outgoing.lasting)
+        self._outgoing[request_id] = outgoing
         return True
 
     def _select_nodes(self, request: PeerRequest) -> set[int]:
@@ -161,6 +188,8 @@ class PeerCommandRelay:
         request, outgoing.is_sent, outgoing.step_started_at = outgoing.request, True, now
         if request.method:
             fields = [request_id, request.method, request.params or {}, request.operator]
+            if outgoing.lasting is not None:
+                fields.append(list(outgoing.lasting))
             self._send_frame(outgoing.nodes, FrameKind.PEER_COMMAND, fields)
             return
         for node in set(outgoing.nodes):
@@ -168,6 +197,9 @@ class PeerCommandRelay:
 
     def _on_result_frame(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         match _decode(frame):
+            case [str(request_id), None, list(commands), *_] if request_id == _LASTING_ID:
+                self._note_missed(link.peer_node_id, commands)
+                return
             case [str(request_id), None | {"result": _} | {"error": {"code": int(), "message": str()}} as response, *_]:
                 outgoing = self._outgoing.get(request_id)
             case _:
@@ -182,21 +214,30 @@ class PeerCommandRelay:
     def _on_command_frame(self, link: PeerLink, frame: ClusterFrame, now: int, _wall: int) -> None:
         node = link.peer_node_id
         match _decode(frame):
-            case [str(request_id), str(method), list() | dict() as params, str(operator), *_]:
-                request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+            case [str(request_id), str(method), list() | dict() as params, str(operator), *more]:
+                lasting = LastingCommand.parse(more[0]) if more else None
             case _:
                 raise BadClusterFrame("malformed PEER_COMMAND frame")
         if len(self._incoming) >= MAX_RUNNING_PEER_COMMANDS:
             self._send_error(node, request_id, "too many commands are in progress")
             return
-        try:
-            connection = self._send_to_control_process(request | {PEER_NODE_MEMBER: node, "operator": operator})
-        except OSError:
+        if self._start_command(node, request_id, PeerRequest(method, params, operator), lasting, now):
+            self._send_frame({node}, FrameKind.PEER_COMMAND_RESULT, [request_id, None])
+        else:
             self._send_error(node, request_id, "the control process is not responding")
-            return
+
+    def _start_command(
+        self, node: int, request_id: str, command: PeerRequest, lasting: LastingCommand | None, now: int
+    ) -> bool:
+        """Pass a peer's command to the control process. Return False if that does not accept it."""
+        request = {"jsonrpc": "2.0", "id": 1, "method": command.method, "params": command.params}
+        try:
+            connection = self._send_to_control_process(request | {PEER_NODE_MEMBER: node, "operator": command.operator})
+        except OSError:
+            return False
         self._topology.peer_connections.poller.register(connection.fileno())
-        self._incoming.append(_Incoming(node, request_id, connection, now + _RESULT_TIMEOUT_MS))
-        self._send_frame({node}, FrameKind.PEER_COMMAND_RESULT, [request_id, None])
+        self._incoming.append(_Incoming(node, request_id, connection, now + _RESULT_TIMEOUT_MS, lasting))
+        return True
 
     def _send_to_control_process(self, request: dict[str, Any]) -> socket.socket:
         """Send a JSON-RPC request without blocking, and return the connection. Raise OSError on failure."""
@@ -224,12 +265,46 @@ class PeerCommandRelay:
         self._topology.peer_connections.poller.unregister(incoming.connection.fileno())
         incoming.connection.close()
         try:
-            self._send_frame({incoming.node}, FrameKind.PEER_COMMAND_RESULT, [incoming.request_id, orjson.loads(line)])
+            response = orjson.loads(line)
         except orjson.JSONDecodeError:
             self._send_error(incoming.node, incoming.request_id, "the outcome is unknown: see that node's log")
+            return
+        if incoming.lasting is not None:
+            self._on_lasting_result(incoming.lasting, "result" in response)
+        self._send_frame({incoming.node}, FrameKind.PEER_COMMAND_RESULT, [incoming.request_id, response])
 
     def _send_error(self, node: int, request_id: str, text: str) -> None:
         self._send_frame({node}, FrameKind.PEER_COMMAND_RESULT, [request_id, {"error": {"code": 503, "message": text}}])
+
+    # -- lasting commands --------------------------------------------------------------------------
+
+    def _send_lasting_commands(self) -> None:
+        nodes = self._select_nodes(PeerRequest())
+        commands = [list(command) for command in self._lasting.commands]
+        for start in range(0, len(commands), _LASTING_COMMANDS_PER_FRAME):
+            portion = commands[start : start + _LASTING_COMMANDS_PER_FRAME]
+            self._send_frame(nodes, FrameKind.PEER_COMMAND_RESULT, [_LASTING_ID, None, portion])
+
+    def _note_missed(self, node: int, commands: list[Any]) -> None:
+        for command in filter(None, map(LastingCommand.parse, commands)):
+            if self._lasting.is_missing(command) and len(self._missed) < MAX_LASTING_COMMANDS:
+                self._missed[command.key] = command, node
+
+    def _catch_up(self, now: int) -> None:
+        """Run the oldest missed command. If that fails, the peer's next list has it again."""
+        command, node = min(self._missed.values(), key=lambda each: each[0].issued_at)
+        del self._missed[command.key]
+        if not self._lasting.has_effect(command):
+            self._lasting.add(command)
+        elif self._lasting.is_missing(command):
+            self._start_command(node, "", PeerRequest(command.method, command.params, command.operator), command, now)
+
+    def _on_lasting_result(self, command: LastingCommand, has_succeeded: bool) -> None:
+        attempt = command.key, command.issued_at
+        self._failed_attempts[attempt] += 1
+        if has_succeeded or self._failed_attempts[attempt] >= _MAX_CATCH_UP_ATTEMPTS:
+            del self._failed_attempts[attempt]
+            self._lasting.add(command)
 
 
 def _decode(frame: ClusterFrame) -> Any:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from proxy.errors import ExitStatus, SipherdError
+from workers.system.login_names import find_sudo_user
 from workers.tables.runtime_dir import CONTROL_SOCKET, is_runtime_dir_in_use
 
 COMMAND_TIMEOUT_S: Final = 60.0
@@ -25,6 +26,7 @@ LIVENESS_CHECK_INTERVAL_S: Final = 0.5
 _SERVER_STARTUP_GRACE_S: Final = 10.0
 CONNECT_RETRY_DELAY_S: Final = 0.02
 READ_CHUNK_BYTES: Final = 1 << 20
+SUDO_USER_MEMBER: Final = "sudo_user"  # of a JSON-RPC request
 
 ResultT = TypeVar("ResultT")
 
@@ -51,7 +53,7 @@ def send_command(
     directory: Path, method: str, params: list[Any] | dict[str, Any], timeout_s: float = COMMAND_TIMEOUT_S
 ) -> dict[str, Any]:
     """Send a JSON-RPC request to the server in a runtime directory and return the response."""
-    request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+    request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params, **_describe_sudo_user()}
     path = directory / CONTROL_SOCKET
     deadline = time.monotonic() + timeout_s
     try:
@@ -80,7 +82,14 @@ def send_command(
 def send_notification(directory: Path, method: str, params: list[Any]) -> None:
     """Send a JSON-RPC notification if a server accepts it at once. Do not wait for its execution."""
     with suppress(OSError, SipherdError), _connect(directory, time.monotonic()) as server:
-        server.send(json.dumps({"jsonrpc": "2.0", "method": method, "params": params}).encode() + b"\n")
+        request = {"jsonrpc": "2.0", "method": method, "params": params, **_describe_sudo_user()}
+        server.send(json.dumps(request).encode() + b"\n")
+
+
+def _describe_sudo_user() -> dict[str, str]:
+    """Return the member for the audit log. The server can see only the user that sudo has switched to."""
+    name = find_sudo_user()
+    return {SUDO_USER_MEMBER: name} if name else {}
 
 
 def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socket.socket:

@@ -29,6 +29,12 @@ class Operator(NamedTuple):
     source: str  # an IP address, or the PID of a local client
     interface: str
     may_change: bool = True
+    sudo_user: str = ""  # as a local client states it
+
+    @property
+    def name_for_peers(self) -> str:
+        """The operator in the audit log of a node to which a command is forwarded."""
+        return f"{self.name}/{self.sudo_user}" if self.sudo_user else self.name
 
     @property
     def is_peer(self) -> bool:
@@ -38,6 +44,8 @@ class Operator(NamedTuple):
     def audit(self, log: Log, action: str, result: object, parameters: Mapping[str, object] | None = None) -> None:
         """Log a change or an attempt at one. The parameters come last, because a long line is cut off."""
         fields = {"operator": self.name, "source": self.source, "interface": self.interface}
+        if self.sudo_user:
+            fields["sudo_user"] = self.sudo_user[:MAX_AUDITED_CHARACTERS]
         for name, value in (("action", action), ("result", result), *(parameters or {}).items()):
             fields.setdefault(name, _URI_PASSWORD.sub(r"\1***@", str(value))[:MAX_AUDITED_CHARACTERS])
         log.audit(**fields)

@@ -20,6 +20,7 @@ import orjson
 from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
 from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
+from workers.control.client import SUDO_USER_MEMBER
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
@@ -288,6 +289,7 @@ class JsonRpcServer:
         method, params = request["method"], request.get("params", {})
         if operator.interface != SOCKET_INTERFACE:
             return self.commands.call_as(operator, method, params, pending)
+        operator = operator._replace(sudo_user=str(request.get(SUDO_USER_MEMBER, "")))
         if PEER_NODE_MEMBER in request:
             operator = Operator(str(request.get("operator")), f"node:{request[PEER_NODE_MEMBER]}", CLUSTER_INTERFACE)
         elif method == RUNNING_SETTINGS_METHOD:

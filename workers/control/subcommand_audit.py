@@ -22,6 +22,8 @@ AUDITED_SUBCOMMANDS: Final = frozenset(
         "db remove-user",
         "db import",
         "db import-aliases",
+        "user add",
+        "user remove",
         "user suspend",
         "user resume",
         "user set-password",

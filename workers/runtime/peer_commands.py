@@ -36,6 +36,12 @@ class PeerRequest(NamedTuple):
     params: list[Any] | dict[str, Any] | None = None
     operator: str = ""  # for the peers' audit logs
     is_for_active_node: bool = False  # only for the peer on which the dialogs' sharing tag is active, if any
+    lasting_key: str = ""  # this and `ends`: see workers/clusterer/lasting_commands.py
+    ends: str = ""
+
+    def encode(self) -> list[Any]:
+        """Return the fields for the clusterer. During an upgrade it may be version 1.2, which accepts four."""
+        return list(self if self.lasting_key else self[:4])
 
 
 class PeerOutcome(NamedTuple):
@@ -61,7 +67,7 @@ def ask_peers(process_context: ChildProcessContext, request: PeerRequest) -> lis
     request_id = secrets.token_hex(16)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
-        message = orjson.dumps([request_id, receiver.getsockname().hex(), tuple(request)])
+        message = orjson.dumps([request_id, receiver.getsockname().hex(), request.encode()])
         if len(message) > MAX_PEER_MESSAGE_BYTES:
             return [PeerOutcome(0, "the command is too long for the other nodes")]
         timeout_s = _CLUSTERER_DELAY_S + PEER_ACK_TIMEOUT_S + bool(request.method) * PEER_RESULT_TIMEOUT_S

@@ -137,8 +137,9 @@ class CommandRegistry(CommandGroup):
         try:
             if not operator.may_change:
                 raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
-            request = PeerRequest(change[0], params, operator.name)
             declaration = get_declaration(self._commands[change[0]])
+            key = declaration.build_lasting_key(*change)
+            request = PeerRequest(change[0], params, operator.name_for_peers, lasting_key=key, ends=declaration.ends)
             call = partial(self.call, name, params)
             run = ClusterWideChange(self._process_context, declaration, request, call, pending)
             response, result = run.run_for_peer() if operator.is_peer else run.run(), "OK"

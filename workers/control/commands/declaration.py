@@ -51,6 +51,8 @@ class Declaration:
     changes: bool | str
     scope: Scope
     is_removal: bool
+    lasts_per: tuple[str, ...] | None
+    ends: str
     worker_message: InternalMessage | None
     secret: str
     is_fast: bool
@@ -63,6 +65,12 @@ class Declaration:
         """Return True if the command may change something when it gets these converted arguments."""
         return bool(arguments.get(self.changes)) if isinstance(self.changes, str) else self.changes
 
+    def build_lasting_key(self, name: str, arguments: Mapping[str, object]) -> str:
+        """Return what identifies the command's lasting effect; empty if it has none."""
+        if self.lasts_per is None and not self.ends:
+            return ""
+        return " ".join([name, *(str(arguments.get(parameter)) for parameter in self.lasts_per or ())])
+
     def hide_secrets(self, arguments: Mapping[str, object]) -> dict[str, object]:
         """Return the command's arguments as they may be logged."""
         return {name: "***" if name == self.secret else value for name, value in arguments.items()}
@@ -73,6 +81,8 @@ def command(
     changes: bool | str,
     scope: Scope | None = None,
     is_removal: bool = False,
+    lasts_per: tuple[str, ...] | None = None,
+    ends: str = "",
     worker_message: InternalMessage | None = None,
     secret: str = "",
     is_fast: bool = False,
@@ -88,6 +98,9 @@ def command(
             parameter means that it only reads unless it gets that parameter.
         scope: The nodes on which a change runs. A command that can change something must have one.
         is_removal: It removes something that only some nodes may have, so "not found" on a peer is no failure.
+        lasts_per: Its effect lasts in each node's memory, so a node that was down or has restarted runs it later.
+            It replaces an earlier one with the same values of these parameters.
+        ends: The command with `lasts_per` whose effects this one ends.
         worker_message: Makes the workers apply a change of `Scope.EVERY_NODE` at once, instead of within a second.
         secret: A parameter that may hold a PIN or a token, and so is not logged.
         is_fast: Its run time does not grow with the data, so it runs in the control process instead of a fork.
@@ -101,30 +114,37 @@ def command(
     """
 
     def declare(function: FunctionT) -> FunctionT:
-        names = [name for name in inspect.signature(function).parameters if name != "self"]
-        texts = {**_COMMON_PARAMETERS, **(parameters or {})}
-        mentioned = {*(parameters or ()), secret, changes if isinstance(changes, str) else ""} - {""}
         if bool(changes) != (scope is not None):
             raise TypeError(f"{function.__name__} must have a scope if, and only if, it changes something")
-        if unknown := mentioned.difference(names):
-            raise TypeError(f"{function.__name__} has no parameter {', '.join(sorted(unknown))}")
-        if undescribed := [name for name in names if name not in texts]:
-            raise TypeError(f"{function.__name__} has no help for {', '.join(undescribed)}")
+        mentioned = {*(parameters or ()), *(lasts_per or ()), secret, changes if isinstance(changes, str) else ""}
         function.declaration = Declaration(  # type: ignore[attr-defined]
             changes=changes,
             scope=scope or Scope.THIS_NODE,
             is_removal=is_removal,
+            lasts_per=lasts_per,
+            ends=ends,
             worker_message=worker_message,
             secret=secret,
             is_fast=is_fast,
             opensips4_name=opensips4_name,
-            parameters={name: texts[name] for name in names},
+            parameters=_describe_parameters(function, parameters or {}, mentioned - {""}),
             result=result or ("The following fields." if fields else '"OK".'),
             fields=fields or {},
         )
         return function
 
     return declare
+
+
+def _describe_parameters(function: Callable[..., Any], own: Mapping[str, str], mentioned: set[str]) -> dict[str, str]:
+    """Return the help for each parameter. Raise TypeError if one has none, or if a `mentioned` one does not exist."""
+    names = [name for name in inspect.signature(function).parameters if name != "self"]
+    texts = {**_COMMON_PARAMETERS, **own}
+    if unknown := mentioned.difference(names):
+        raise TypeError(f"{function.__name__} has no parameter {', '.join(sorted(unknown))}")
+    if undescribed := [name for name in names if name not in texts]:
+        raise TypeError(f"{function.__name__} has no help for {', '.join(undescribed)}")
+    return {name: texts[name] for name in names}
 
 
 def is_command(member: object) -> bool:

@@ -266,13 +266,14 @@ class GatewayCommands(GatewayTableCommands):
     @command(
         changes=True,
         scope=Scope.EVERY_NODE,
+        lasts_per=("destination_id", "res_name"),
         parameters={
             "res_name": "The name of the resource, as lb_list shows it.",
             "new_capacity": "The new concurrent call limit.",
         },
     )
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
-        """Change a gateway's limit on concurrent calls on this node until the next lb_reload."""
+        """Change a gateway's limit on concurrent calls, until lb_reload or until all nodes have stopped."""
         entry = self._find_lb_destination(destination_id)
         capacities = {resource["name"]: resource["max"] for resource in self._format_load_balancer_resources(entry)}
         if res_name not in capacities:
@@ -289,7 +290,12 @@ class GatewayCommands(GatewayTableCommands):
         self._state_table.write_u32(self._state_row(entry), CALL_LIMIT_OVERRIDE_FIELD, min(capacities.values()) + 1)
         return "OK"
 
-    @command(changes=True, scope=Scope.EVERY_NODE, worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        ends="lb_resize",
+        worker_message=InternalMessage.APPLY_AND_CONFIRM_GATEWAYS,
+    )
     def lb_reload(self) -> str:
         """Reload the gateway tables from the database, preserving states and call counts."""
         result = self._reload_gateways()

@@ -114,6 +114,7 @@ class LimitCommands(CommandGroup):
     @command(
         changes=True,
         scope=Scope.EVERY_NODE,
+        lasts_per=(),
         is_fast=True,
         parameters={
             "ki": "The integral gain.",
