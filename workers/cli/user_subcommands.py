@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.errors import SipherdError
 from workers.cli.quick_commands import format_result_lines, warn_of_pending_nodes
+from workers.cli.script_output import JSON_ARGUMENT, print_json, reporting_change
 from workers.cli.subcommands import CONFIG_ARGUMENT, SIP_USER_ARGUMENT, Subcommand, add_subcommand, declare_argument
 
 if TYPE_CHECKING:
@@ -19,63 +21,99 @@ if TYPE_CHECKING:
 USER_SUBCOMMANDS: Final[list[Subcommand]] = []
 register_subcommand = partial(add_subcommand, USER_SUBCOMMANDS)
 _NUMBER_ARGUMENT: Final = declare_argument("number", help="NUMBER in the user's domain, or NUMBER@DOMAIN")
-
-
-@register_subcommand(
-    "user show", SIP_USER_ARGUMENT, declare_argument("--json", action="store_true", help="print JSON"), CONFIG_ARGUMENT
+_FORCE_ARGUMENT: Final = declare_argument(
+    "--force", action="store_true", help="accept a domain that is not served, or a number that another tenant has"
 )
-def show_user(user: str, json: bool, config: Path) -> None:
+
+
+@register_subcommand("user list", JSON_ARGUMENT, CONFIG_ARGUMENT)
+def list_users(as_json: bool, config: Path) -> None:
+    """List the users, one per line. Suspended ones are marked."""
+    from workers.storage.subscribers import list_subscribers
+
+    url = first_sql_url(load_database_config(config))
+    suspended = set(list_subscribers(url, only_suspended=True))
+    if as_json:
+        print_json([{"user": user, "suspended": user in suspended} for user in list_subscribers(url)])
+        return
+    for user in list_subscribers(url):
+        print(*format_result_lines(user), *(["suspended"] if user in suspended else []), sep="  ")
+
+
+@register_subcommand("user show", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def show_user(user: str, as_json: bool, config: Path) -> None:
     """Show a user's state, numbers, phones and calls. Any of the numbers finds the user too."""
-    report = _open_account(user, config, by_number=True).describe()
-    if json:
-        import orjson
-
-        from workers.system.terminal_json import terminal_safe_json
-
-        print(terminal_safe_json(orjson.dumps(report, option=orjson.OPT_INDENT_2)).decode())
+    with _opening_account(user, False, config) as account:
+        report = account.load(by_number=True).describe()
+    if as_json:
+        print_json(report)
     else:
         print(*format_result_lines(report), sep="\n")
+
+
+@register_subcommand("user add", SIP_USER_ARGUMENT, _FORCE_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def add_user(user: str, force: bool, as_json: bool, config: Path) -> None:
+    """Add a user. The password is prompted for, or read from stdin. Exit status 1 if the user has another one."""
+    with _opening_account(user, as_json, config) as account:
+        account.add(read_password(), force)
+
+
+@register_subcommand("user remove", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def remove_user(user: str, as_json: bool, config: Path) -> None:
+    """Remove a user, with the user's numbers and registrations. Current calls continue."""
+    with _opening_account(user, as_json, config) as account:
+        account.remove()
 
 
 @register_subcommand(
     "user suspend",
     SIP_USER_ARGUMENT,
     declare_argument("--end-calls", action="store_true", help="also end the user's calls, except emergency calls"),
+    JSON_ARGUMENT,
     CONFIG_ARGUMENT,
 )
-def suspend_user(user: str, end_calls: bool, config: Path) -> None:
+def suspend_user(user: str, end_calls: bool, as_json: bool, config: Path) -> None:
     """Block a user's registrations and calls, except emergency calls."""
-    print(_open_account(user, config).suspend(end_calls))
+    with _opening_account(user, as_json, config) as account:
+        account.load().suspend(end_calls)
 
 
-@register_subcommand("user resume", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
-def resume_user(user: str, config: Path) -> None:
+@register_subcommand("user resume", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def resume_user(user: str, as_json: bool, config: Path) -> None:
     """Let a suspended user register and call again."""
-    print(_open_account(user, config).resume())
+    with _opening_account(user, as_json, config) as account:
+        account.load().resume()
 
 
-@register_subcommand("user set-password", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
-def set_password(user: str, config: Path) -> None:
+@register_subcommand("user set-password", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def set_password(user: str, as_json: bool, config: Path) -> None:
     """Change an existing user's password. It is prompted for, or read from stdin."""
-    print(_open_account(user, config).set_password(read_password()))
+    with _opening_account(user, as_json, config) as account:
+        account.load().set_password(read_password())
 
 
-@register_subcommand("user add-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, CONFIG_ARGUMENT)
-def add_number(user: str, number: str, config: Path) -> None:
+@register_subcommand(
+    "user add-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, _FORCE_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT
+)
+def add_number(user: str, number: str, force: bool, as_json: bool, config: Path) -> None:
     """Give a user a further number (an alias). Exit status 1 if another user has it."""
-    print(_open_account(user, config).add_number(number))
+    with _opening_account(user, as_json, config) as account:
+        account.load().add_number(number, force)
 
 
-@register_subcommand("user remove-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, CONFIG_ARGUMENT)
-def remove_number(user: str, number: str, config: Path) -> None:
+@register_subcommand("user remove-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def remove_number(user: str, number: str, as_json: bool, config: Path) -> None:
     """Take a further number from a user."""
-    print(_open_account(user, config).remove_number(number))
+    with _opening_account(user, as_json, config) as account:
+        account.load().remove_number(number)
 
 
-def _open_account(user: str, config: Path, by_number: bool = False) -> UserAccount:
+@contextmanager
+def _opening_account(user: str, as_json: bool, config: Path) -> Iterator[UserAccount]:
     from workers.provisioning.user_commands import UserAccount
 
-    return UserAccount(load_config_with_sql(config), send_if_running, user, by_number)
+    with reporting_change(as_json) as report:
+        yield UserAccount(load_config_with_sql(config), _send_quietly, user, report)
 
 
 def load_database_config(config: Path) -> Config:
@@ -101,15 +139,21 @@ def first_sql_url(config: Config) -> str:
 
 
 def send_if_running(config: Config, method: str, params: dict[str, Any]) -> dict[str, Any] | None:
-    """Send a command to the server, and return the JSON-RPC response; None if it is not running."""
-    from workers.control.client import ServerNotRunning, send_command
+    """Send a command like `_send_quietly`, and warn if a provisioning change has not reached every node."""
     from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 
+    response = _send_quietly(config, method, params)
+    if method == APPLY_PROVISIONING_METHOD and response is not None:
+        warn_of_pending_nodes(response)
+    return response
+
+
+def _send_quietly(config: Config, method: str, params: dict[str, Any]) -> dict[str, Any] | None:
+    """Send a command to the server, and return the JSON-RPC response; None if it is not running."""
+    from workers.control.client import ServerNotRunning, send_command
+
     with suppress(ServerNotRunning):
-        response = send_command(config.node.runtime_dir, method, params)
-        if method == APPLY_PROVISIONING_METHOD:
-            warn_of_pending_nodes(response)
-        return response
+        return send_command(config.node.runtime_dir, method, params)
     return None
 
 

@@ -101,13 +101,5 @@ def _changing(config: Config, send: CommandSender) -> Iterator[ChangedRecords]:
             sample = CommittedChange(
                 changed=list(islice(changed, _MAX_USERS_CONFIRMED)), removed=list(changes.removed_users)
             )
-            send(config, APPLY_PROVISIONING_METHOD, sample.model_dump())
-
-
-def apply_on_all_nodes(config: Config, send: CommandSender, change: CommittedChange) -> None:
-    """Apply a change on all nodes through the running server. Raise SipherdError if it fails."""
-    response = send(config, APPLY_PROVISIONING_METHOD, change.model_dump())
-    if response is None and config.cluster.is_clustering_enabled:
-        warn("not in effect on every node: this node's server is not running, so it cannot tell the others")
-    elif response is not None and "error" in response:
-        raise SipherdError(f"the change is stored, but not yet in effect: {response['error']['message']}")
+            if send(config, APPLY_PROVISIONING_METHOD, sample.model_dump()) is None:
+                warn("not yet in effect on the other nodes, because this node's server is not running")

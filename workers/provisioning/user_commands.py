@@ -2,39 +2,63 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, Self, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection, inspect
 
 from proxy.errors import SipherdError
-from workers.provisioning.commands import CommandSender, apply_on_all_nodes, warn
+from proxy.storage import schema
+from workers.control.client import ServerNotRunning
+from workers.provisioning.commands import CommandSender
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.models import Alias, User, UserId
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, RecordJson
 from workers.provisioning.user_stores import AliasStore, UserStore
+from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
-from workers.storage.aliases import aliases_of
+from workers.storage.aliases import address_in_row, aliases_of, read_rows_by_name
 from workers.storage.setup import filter_writable_database_urls, open_database, report_database_errors
+from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, read_served_domains
 
 _ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup")
+_PUBLIC_NUMBER: Final = re.compile(r"\+\d+|\d{7,}")
 
 ResultT = TypeVar("ResultT")
 
 
-class UserAccount:
-    """An existing user. Each change returns a line to print, once it is in effect on all nodes."""
+class Report(Protocol):
+    """The command's output. A change sets `fields["changed"]`."""
 
-    def __init__(self, config: Config, send: CommandSender, name: str, by_number: bool = False) -> None:
-        """Raise SipherdError if there is no such user. With `by_number`, `name` may be an alias."""
-        self._config, self._send = config, send
+    fields: dict[str, Any]
+
+    def say(self, text: str) -> None:
+        """Report the result."""
+
+    def warn(self, text: str) -> None:
+        """Report something that does not make the command fail."""
+
+
+class UserAccount:
+    """A user. Each change reports its result once it is in effect, and succeeds if there is nothing to change."""
+
+    def __init__(self, config: Config, send: CommandSender, name: str, report: Report) -> None:
+        self._config = config
+        self._send = send
+        self._report = report
+        self._record: RecordJson = {}
         with _explaining_problems():
             self.id = UserStore.normalize_record_id(name, config)
-        self._record = self._run(config.storage.sql_urls[0], lambda connection: self._find(connection, by_number))
+
+    def load(self, by_number: bool = False) -> Self:
+        """Read the user, or raise SipherdError if there is none. With `by_number`, the name may be an alias."""
+        self._record = self._run(self._config.storage.sql_urls[0], lambda connection: self._find(connection, by_number))
         self.id = self._record["id"]
+        return self
 
     def _run(self, url: str, operation: Callable[[Connection], ResultT]) -> ResultT:
         with open_database(url) as engine, report_database_errors(engine), _explaining_problems():  # noqa: SIM117
@@ -80,56 +104,93 @@ class UserAccount:
         ]
         return report
 
-    def suspend(self, ends_calls: bool) -> str:
-        """Block the user, and optionally end the calls."""
-        self._put_user(suspended=True, end_calls=ends_calls)
-        return f"{self.id} is suspended" + (", and the calls are ended." if ends_calls else "; current calls continue.")
+    def add(self, password: str, is_forced: bool) -> None:
+        """Create the user. An existing one must have this password already."""
+        if not is_forced:
+            self._require_served_domain(self.id)
 
-    def resume(self) -> str:
+        def write(connection: Connection, changes: ChangedRecords) -> None:
+            store = UserStore(connection, self._config, changes)
+            exists = store.get(self.id) is not None
+            if not exists and not is_forced:
+                self._require_unused_number(connection, self.id, is_for_new_user=True)
+            before = self._compute_checksum(connection, self.id)
+            store.put([ApiWriteOperation(self.id, User(password=password))])
+            if exists and before != self._compute_checksum(connection, self.id):
+                raise SipherdError(f"{self.id} exists, and has another password: use `sipherd user set-password`")
+
+        has_changed = self._change(write, self.id)
+        self._report.say(f"{self.id} is added." if has_changed else f"{self.id} exists already.")
+
+    def remove(self) -> None:
+        """Remove the user with its numbers and registrations."""
+
+        def write(connection: Connection, changes: ChangedRecords) -> None:
+            UserStore(connection, self._config, changes).delete(self.id, ())
+
+        self._report.say(f"{self.id} is removed." if self._change(write, self.id) else f"{self.id} does not exist.")
+
+    def suspend(self, ends_calls: bool) -> None:
+        """Block the user, and optionally end the calls."""
+        has_calls = ends_calls and bool(self.describe().get("calls"))
+        self._put_user(suspended=True, end_calls=ends_calls)
+        self._report.fields["changed"] |= has_calls
+        self._report.say(
+            f"{self.id} is suspended" + (", and the calls are ended." if ends_calls else "; current calls continue.")
+        )
+
+    def resume(self) -> None:
         """End a suspension."""
         self._put_user(suspended=False)
-        return f"{self.id} can call again, and receives calls once a phone has registered."
+        self._report.say(f"{self.id} can call again, and receives calls once a phone has registered.")
 
-    def set_password(self, password: str) -> str:
+    def set_password(self, password: str) -> None:
         """Replace the credentials."""
         self._put_user(password=password)
-        return f"{self.id} has the new password."
+        self._report.say(f"{self.id} has the new password.")
 
     def _put_user(self, **fields: Any) -> None:
         def write(connection: Connection, changes: ChangedRecords) -> None:
             UserStore(connection, self._config, changes).put([ApiWriteOperation(self.id, User(**fields))])
 
-        self._change(write)
+        self._change(write, self.id)
 
-    def add_number(self, number: str) -> str:
+    def add_number(self, number: str, is_forced: bool) -> None:
         """Add an alias, unless another user has it."""
         alias = self._parse_number(number)
+        if not is_forced and "@" in number:
+            self._require_served_domain(alias)
 
         def write(connection: Connection, changes: ChangedRecords) -> None:
             store = AliasStore(connection, self._config, changes)
             store.may_move = False
-            store.put([ApiWriteOperation(alias, Alias(user=self.id))])
+            if store.put([ApiWriteOperation(alias, Alias(user=self.id))]) and not is_forced:
+                self._require_unused_number(connection, alias, is_for_new_user=False)
 
-        self._change(write)
+        self._change(write, alias)
         script = self._config.routing.script
         texts = [path.read_bytes() for path in {script, *script.parent.glob("*.py")} if path.is_file()]
         if not any(name in text for name in _ALIAS_LOOKUP_METHODS for text in texts):
-            warn(f"{script} ignores further numbers: call lookup_number() in place of lookup()")
-        return f"{self.id} has the number {alias}."
+            self._report.warn(f"{script} ignores further numbers: call lookup_number() in place of lookup()")
+        self._report.say(f"{self.id} has the number {alias}.")
 
-    def remove_number(self, number: str) -> str:
+    def remove_number(self, number: str) -> None:
         """Remove one of the user's aliases."""
         alias = self._parse_number(number)
 
         def write(connection: Connection, changes: ChangedRecords) -> None:
             store = AliasStore(connection, self._config, changes)
             record = store.get(alias)
-            if (record is None and not changes.changed_users_and_aliases) or (record and record["user"] != self.id):
-                raise SipherdError(f"{alias} is not a further number of {self.id}")
+            if record and record["user"] != self.id:
+                raise SipherdError(f"{alias} is not a further number of {self.id}, but of {record['user']}")
+            name = alias.rpartition("@")[0]
+            numbers = aliases_of(connection, (self._record["username"], self._record["domain"]))
+            if record is None and (others := ["@".join(each) for each in numbers if each[0] == name]):
+                raise SipherdError(f"{self.id} does not have the number {alias}, but {others[0]}")
             store.delete(alias, ())
 
-        self._change(write)
-        return f"{self.id} no longer has the number {alias}."
+        has_changed = self._change(write, alias)
+        self._report.say(f"{self.id} {'no longer has' if has_changed else 'does not have'} the number {alias}.")
 
     def _parse_number(self, number: str) -> str:
         text = number if "@" in number else f"{number}@{self._record['domain']}"
@@ -138,16 +199,80 @@ class UserAccount:
         except ValueError:
             raise SipherdError(f"{number!r} is not a number: write it as it is dialled, without spaces") from None
 
-    def _change(self, write: Callable[[Connection, ChangedRecords], None]) -> None:
-        """Write to every database, and have the servers use what is committed, even if a later database fails."""
-        changes, committed = ChangedRecords(), None
+    def _require_served_domain(self, address: str) -> None:
+        domain = address.rpartition("@")[2]
+        if not read_served_domains(self._config, self._config.storage.sql_urls[0]).is_local_host(domain.encode()):
+            raise SipherdError(
+                f"domain {domain} is not served: correct it, or {UNSERVED_DOMAIN_REMEDY}, or add --force"
+            )
+
+    def _require_unused_number(self, connection: Connection, address: str, is_for_new_user: bool) -> None:
+        """Raise SipherdError if another user has a public number, in any domain. Extensions are each tenant's own."""
+        name = address.rpartition("@")[0]
+        is_public = _PUBLIC_NUMBER.fullmatch(name) is not None
+        owners = []
+        for row in read_rows_by_name(connection, schema.subscriber_table.c.username, [name]).get(name, ()):
+            owners += ["@".join(address_in_row(row))] if is_public else []
+        if inspect(connection).has_table(AliasStore.table_name):
+            rows = read_rows_by_name(connection, schema.dbaliases_table.c.alias_username, [name]).get(
+                name.casefold(), ()
+            )
+            for row in rows:
+                if is_public or (is_for_new_user and "@".join(address_in_row(row, "alias_")) == address):
+                    owners.append("@".join(address_in_row(row)))
+        if owner := next((each for each in owners if each != self.id), None):
+            raise SipherdError(f"{name} belongs to {owner}: take it away there first, or add --force")
+
+    def _compute_checksum(self, connection: Connection, address: str) -> str:
+        name, _, domain = address.rpartition("@")
+        return CommittedChange(changed=[(name, domain)]).compute_checksum(connection, self._config)
+
+    def _change(self, write: Callable[[Connection, ChangedRecords], None], address: str) -> bool:
+        """Write to every database, and have the servers use what is committed, even if a later database fails.
+
+        Return True if the user or alias `address` has changed.
+        """
+        changes = ChangedRecords()
+        committed = None
+
+        def write_and_compare(connection: Connection) -> bool:
+            before = self._compute_checksum(connection, address)
+            write(connection, changes)
+            return before != self._compute_checksum(connection, address)
+
         try:
             for url in filter_writable_database_urls(self._config.storage.sql_urls):
-                self._run(url, lambda connection: write(connection, changes))
+                self._report.fields["changed"] |= self._run(url, write_and_compare)
                 committed = CommittedChange.from_changes(changes)
         finally:
             if committed is not None:
-                apply_on_all_nodes(self._config, self._send, committed)
+                self._apply_on_all_nodes(committed)
+        return bool(self._report.fields["changed"])
+
+    def _apply_on_all_nodes(self, change: CommittedChange) -> None:
+        """Raise SipherdError unless the change is in effect on the node that serves, or no node can be serving."""
+        response = self._send(self._config, APPLY_PROVISIONING_METHOD, change.model_dump())
+        if response is None and self._config.cluster.is_clustering_enabled:
+            raise ServerNotRunning(
+                "the change is stored, but not in effect, because this node's server is not running and so cannot tell "
+                "the others. Run the command on a node whose server runs"
+            )
+        if response is None and change.to_hang_up:
+            raise ServerNotRunning("the user is suspended, but no call is ended, because the server is not running")
+        if response is None:
+            return
+        if "error" in response:
+            raise SipherdError(f"the change is stored, but not yet in effect: {response['error']['message']}")
+        pending = response.get("pending", ())
+        if pending and self._is_standby():
+            raise SipherdError(f"the change is stored, but this node is the standby, and {'; '.join(pending)}")
+        for reason in pending:
+            self._report.warn(f"not in effect on every node: {reason}")
+
+    def _is_standby(self) -> bool:
+        """Return True if this node has sharing tags, and none of them is active."""
+        tags = (self._send(self._config, "clusterer_list_shtags", {}) or {}).get("result", ())
+        return bool(tags) and not self._config.cluster.anycast and all(tag["State"] != "active" for tag in tags)
 
 
 @contextmanager
