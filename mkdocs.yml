@@ -98,6 +98,7 @@ nav:
       - Rate limits and flood protection: limits.md
   - High availability:
       - Clustering: cluster.md
+      - Changing the configuration: apply.md
       - What survives which failure: ha-failover.md
       - Media relays: ha-media.md
       - Virtual IP: ha-virtual-ip.md

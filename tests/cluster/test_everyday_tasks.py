@@ -56,6 +56,11 @@ def commands(title):
     return re.findall(r"(?m)^    (\S.*)", SECTIONS[title])
 
 
+def add_a_customer(provider, node, add, list_users):
+    node.sipherd(add, "secret-3\n")
+    assert add.split()[-1] in provider.pair.active.sipherd(list_users)
+
+
 def block_a_customer(provider, node, suspend, show, resume):
     provider.call_in(BOB)
     node.sipherd(suspend)
@@ -82,7 +87,11 @@ def add_a_carrier(provider, node, apply, undo):
     assert "needs a restart for [dialog] capacity" in node.sipherd(apply, status=1)
     node.config_path.write_text(re.sub(r"(?s)\[gateways\.carriers\.members].*?\n\n", f"{block}\n", original))
     output = node.sipherd(apply)
-    assert ("+west = " in output, '"secret"' in output, weights()) == (True, False, [["9", "1"]] * 2)
+    assert ("+ [gateways.carriers.members.west] uri" in output, '"secret"' in output, weights()) == (
+        True,
+        False,
+        [["9", "1"]] * 2,
+    )
     provider.pair.active.ctl("ds_set_state", state="i", group="carriers", address="north")
     assert provider.send(ALICE, "INVITE", "+4940123") == 200
     assert provider.count_invites()["west"] == 1, "it comes before the spare carrier"
@@ -99,6 +108,7 @@ def maintain_a_node(provider, node, begin, end, switch_over):
     assert (pair.standby, provider.send(ALICE, "REGISTER")) == (node, 200)
     node.stop(), node.start()
     wait_for(lambda: pair.active.failover()["problems"] == [f"on node {node.number}, maintenance is on"])
+    assert re.search(rf"{node.number} +maintenance", pair.active.sipherd("sipherd cluster status", status=2))
     assert "maintenance is on" in pair.active.sipherd(begin, status=1)
     assert "is the standby" in node.sipherd(end)
 
@@ -115,15 +125,18 @@ def replace_a_machine(provider, node, join, start):
     node.runtime_dir.mkdir(parents=True)  # or `join` would choose the user of an installed package
     other = provider.pair.active
     assert "No route to host" in other.sipherd("sipherd cluster apply", status=1)
+    other.sipherd("sipherd cluster apply --skip-unreachable")
     export, join = join.split(" | ")
     node.sipherd(join, other.sipherd(export.split(maxsplit=2)[2]))
     assert "sipherd" in start.split()
     node.start()
     provider.pair.wait_until_ready()
+    node.sipherd("sipherd cluster apply")
     wait_for(lambda: '"+4930555200@example.com"' in node.sipherd(f"sipherd user show {ALICE} --json"))
 
 
 TASKS = {
+    "Add a customer": add_a_customer,
     "Block a customer": block_a_customer,
     "Give a customer a second number": add_a_number,
     "Send a tenth of the traffic to a new carrier": add_a_carrier,

@@ -39,7 +39,7 @@ _COMMAND_GROUP_HELP: Final = {
     "db": "Manage databases and users.",
     "cdr": "Process CDR files.",
     "cluster": "Set up and operate a pair of nodes with a virtual IP.",
-    "user": "Show and change a customer's account.",
+    "user": "List, add, show and change customers' accounts.",
 }
 
 
@@ -53,6 +53,9 @@ _KEEPALIVED_ARGUMENT: Final = declare_argument(
     metavar="FILE",
     default="/etc/keepalived/keepalived.conf",
     help="keepalived's file (default: %(default)s)",
+)
+_NODE_ARGUMENT: Final = declare_argument(
+    "--node", type=int, metavar="ID", help="this node's ID (default: the peer with a local address)"
 )
 
 
@@ -256,17 +259,29 @@ def keygen(file: Path, node: str) -> None:
 
 @register_subcommand(
     "cluster init",
-    declare_argument("addresses", nargs="+", metavar="ADDRESS", help="the permanent IP address of each node"),
-    declare_argument("--virtual-ip", required=True, metavar="IP", help="the address for phones and carriers"),
+    declare_argument("addresses", nargs="*", metavar="ADDRESS", help="the permanent IP address of each node"),
+    declare_argument("--virtual-ip", metavar="IP", help="the address for phones and carriers"),
+    _NODE_ARGUMENT,
     declare_argument("--witness", metavar="URL", help="a Redis or Valkey server on a third machine: redis://HOST"),
     _KEEPALIVED_ARGUMENT,
     CONFIG_ARGUMENT,
 )
-def cluster_init(addresses: list[str], virtual_ip: str, witness: str | None, keepalived: Path, config: Path) -> None:
-    """Make this node the first of a cluster. Writes the key, the settings and keepalived's file."""
-    from workers.cluster_setup.first_node import init_cluster
+def cluster_init(
+    addresses: list[str], virtual_ip: str | None, node: int | None, witness: str | None, keepalived: Path, config: Path
+) -> None:
+    """Make this node the first of a cluster. Writes the key, the settings and keepalived's file.
 
-    print(*init_cluster(config, addresses, virtual_ip, keepalived, witness), sep="\n")
+    Without addresses, it keeps a configuration that you have written for all nodes, and adds the other files.
+    """
+    from workers.cluster_setup.first_node import complete_first_node, init_cluster
+
+    if virtual_ip is not None and node is None:
+        lines = init_cluster(config, addresses, virtual_ip, keepalived, witness)
+    elif addresses or virtual_ip or witness:
+        raise SipherdError("give --virtual-ip with the nodes' addresses, and without --node")
+    else:
+        lines = complete_first_node(config, node, keepalived)
+    print(*lines, sep="\n")
 
 
 @register_subcommand("cluster export", CONFIG_ARGUMENT)
@@ -283,7 +298,7 @@ def cluster_export(config: Path) -> None:
 
 @register_subcommand(
     "cluster join",
-    declare_argument("--node", type=int, metavar="ID", help="this node's ID (default: the peer with a local address)"),
+    _NODE_ARGUMENT,
     _KEEPALIVED_ARGUMENT,
     CONFIG_ARGUMENT,
 )

@@ -1,49 +1,55 @@
 """`sipherd cluster apply`: takes this node's configuration, policy and certificates to all nodes.
 
-A run keeps no state but each node's files and its record for `--undo`, which is stored before any file changes. So a
-second run finds what an interrupted one has left undone. It reloads every node, because a node may have the files and
-not use them yet.
+A run holds every node's lock from its first step to its last. This node stores the new version first, so after an
+interruption the other nodes are merely behind, and a second run brings them up to date.
 """
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+import time
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from proxy.errors import ConfigError, SipherdError
 from workers.cluster_admin.agent import NodeAgent
-from workers.cluster_admin.file_sets import (
-    describe_difference,
-    list_changed,
-    list_shared_files,
-    read_files,
-    select_needed,
-)
-from workers.cluster_admin.messages import ApplyRecord, Request, Response
+from workers.cluster_admin.differences import DifferenceWriter
+from workers.cluster_admin.file_sets import is_ignored, list_shared_files, read_ignore_patterns, require_shared_config
+from workers.cluster_admin.messages import NodeDescription, Request, Response, Step
+from workers.cluster_admin.node_files import Change
+from workers.cluster_admin.plan import ApplyOptions, Planner, SharingRules
 from workers.cluster_admin.ssh_agent import SshAgent
-from workers.cluster_admin.switchover import ServiceMover
+from workers.cluster_admin.switchover import ServiceMover, call_server
+from workers.cluster_admin.versions import (
+    Contents,
+    FileSet,
+    Version,
+    compute_digest,
+    create_version,
+    list_changed,
+    list_digests,
+)
+from workers.runtime.readiness_problems import ProblemKind
+from workers.settings.cluster import parse_cluster_url
 from workers.settings.file import load_config
 from workers.settings.secret_values import NeededSecrets
+from workers.settings.sections import Config
+from workers.system.login_names import find_operator_name
 
 _REJOIN_TIMEOUT_S: Final = 60.0  # for a restarted node to be ready to take over
 
 
-@dataclass(frozen=True)
-class ApplyOptions:
-    """The arguments of the command."""
+class Report(Protocol):
+    """The command's output. `fields` describe the outcome for `--json`, also after a failure."""
 
-    config: Path
-    undo: bool = False
-    dry_run: bool = False
-    restart: bool = False
-    skip_unreachable: bool = False
-    force: bool = False
-    ssh: str = "ssh"
-    sudo: bool = False
+    fields: dict[str, Any]
+
+    def say(self, text: str) -> None:
+        """Report progress or a result."""
+
+    def warn(self, text: str) -> None:
+        """Report something that does not make the command fail."""
 
 
 class Agent(Protocol):
@@ -55,203 +61,328 @@ class Agent(Protocol):
 
 @dataclass
 class Node:
-    """A node and its state before the run."""
+    """A node, its state before the run, and what the run has done to it."""
 
     number: int
     agent: Agent
-    state: Response = field(default_factory=Response)
-    needs_restart: bool = False
-    is_restarted: bool = False
-    has_rejected: bool = False
+    state: NodeDescription = field(default_factory=NodeDescription)
+    change: Change = field(default_factory=lambda: Change(before={}, after={}, log=[]))
+    action: Step | None = None  # "reload" or "restart"; None if its server has these files already
+    may_have_installed: bool = False
+    may_have_loaded: bool = False
+
+    @property
+    def changed_files(self) -> list[str]:
+        """The names of the files that the run writes or removes."""
+        return list_changed(self.change.before, self.change.after)
+
+    @property
+    def has_version(self) -> bool:
+        """True if the node had the new version and its files before the run."""
+        return not self.changed_files and [x.id for x in self.state.log[-1:]] == [self.change.log[-1].id]
 
 
 class StepFailed(SipherdError):
     """A node has failed a step."""
 
     def __init__(self, node: Node, response: Response) -> None:
-        super().__init__("\n".join(f"node {node.number}: {error}" for error in response.errors))
-        self.is_superseded = response.is_superseded
+        self.reasons = "\n".join(f"node {node.number}: {error.removesuffix('.')}." for error in response.errors)
+        super().__init__("\n".join(filter(None, [self.reasons, response.advice])))
+        self.response = response
 
 
 class ApplyRun:
     """One run. The first of `nodes` is this one, and `mover` returns an object that moves the service."""
 
     def __init__(
-        self, options: ApplyOptions, nodes: list[Node], mover: Callable[[], ServiceMover], say: Callable[[str], None]
+        self, options: ApplyOptions, nodes: list[Node], mover: Callable[[], ServiceMover], report: Report
     ) -> None:
-        self._options, self._nodes, self._mover, self._say = options, nodes, mover, say
-        self._own, self._run_id = nodes[0], secrets.token_hex(8)
-        self._skipped: list[int] = []
-        self._changed_nodes: list[Node] = []  # their files may have been written
-        self._files: dict[str, bytes] = {}
-        self._previous: dict[str, bytes] = {}
-        self._has_differences = False
+        self._result = report.fields
+        self._result |= {"version": None, "nodes": [], "skipped": []}
+        self._options = options
+        self._nodes = nodes
+        self._own = nodes[0]
+        self._mover = mover
+        self._say = report.say
+        self._warn = report.warn
+        self._operator = find_operator_name()
+        self._contents: Contents = {}
 
-    def _step(self, node: Node, request: Request) -> Response:
-        response = node.agent.run_step(request.model_copy(update={"run_id": self._run_id}))
-        node.has_rejected |= response.is_rejected
-        if response.errors:
-            raise StepFailed(node, response)
-        return response
-
-    def run(self, files: dict[str, bytes], key_name: str = "") -> None:
-        """Put `files` into effect on all nodes, or the previous version for `--undo`. Raise SipherdError on failure.
-
-        `key_name` is that of the cluster's key among the files.
-        """
+    def run(self, rules: SharingRules) -> None:
+        """Put this node's files, or an earlier version, into effect everywhere. Raise SipherdError on failure."""
         try:
-            self._prepare(files, key_name)
+            self._lock_nodes()
+            self._plan(rules)
+            self._show_differences(rules)
+            self._check_nodes()
         except SipherdError as error:
             raise SipherdError(f"{str(error).removesuffix('.')}.\nNothing has changed") from None
+        self._result["changed"] = any(node.action or not node.has_version for node in self._nodes)
+        self._result["nodes"] = [
+            {"node": node.number, "files": node.changed_files, "action": node.action} for node in self._nodes
+        ]
         if self._options.dry_run:
             self._say("All checks have passed. Nothing has changed.")
             return
         try:
-            record = ApplyRecord(run_id=self._run_id, previous=self._previous, skipped_nodes=self._skipped)
-            for node in self._nodes:
-                self._step(node, Request(step="begin", record=record))
+            self._install(self._own)
             # Among the standbys, this node is last, because it is the hardest to restore.
             for node in sorted(self._nodes, key=lambda node: (node.state.is_active, node is self._own)):
                 self._update(node)
         except SipherdError as error:
-            if isinstance(error, StepFailed) and error.is_superseded:
-                raise
             raise SipherdError(f"{str(error).removesuffix('.')}.\n{self._restore()}") from None
-        for number in self._skipped:
-            self._say(f"Node {number} still has its old files. Run this command here again when it is back.")
+        self._finish()
+
+    def _step(self, node: Node, step: Step, **fields: Any) -> Response:
+        response = node.agent.run_step(Request(step=step, operator=self._operator, origin=self._own.number, **fields))
+        if response.errors:
+            if response.is_denied and node is self._own:
+                response.advice = "Run this command as root"
+            raise StepFailed(node, response)
+        if response.summary:
+            self._say(f"Node {node.number}: {response.summary}.")
+        for warning in response.warnings:
+            self._warn(f"node {node.number}: {warning}")
+        return response
+
+    # -- the contents of files ---------------------------------------------------------------------
+
+    def read(self, digest: str) -> bytes:
+        """Return the content that has a digest, from any node."""
+        return self._fetch({digest})[digest]
+
+    def add(self, content: bytes) -> str:
+        """Store a merged content, and return its digest."""
+        self._contents[compute_digest(content)] = content
+        return compute_digest(content)
+
+    def _fetch(self, digests: set[str]) -> Contents:
+        for node in self._nodes:
+            if wanted := sorted((digests - self._contents.keys()).intersection(node.state.stored_digests)):
+                self._contents |= self._step(node, "fetch", names=wanted).contents
+        if missing := digests - self._contents.keys():
+            raise SipherdError(f"no node has the stored file {min(missing)}: its version directory is damaged")
+        return {digest: self._contents[digest] for digest in digests}
+
+    def _fetch_for(self, node: Node, file_sets: Iterable[FileSet]) -> Contents:
+        """Return the contents that a node lacks."""
+        return self._fetch(list_digests(file_sets).difference(node.state.stored_digests))
 
     # -- before any change -------------------------------------------------------------------------
 
-    def _prepare(self, files: dict[str, bytes], key_name: str) -> None:
-        self._own.state = self._step(self._own, Request(step="describe", names=[*files]))
-        self._files = self._own.state.record.previous if self._options.undo else files
-        if not self._files:
-            raise SipherdError("this node has no previous version, because it has seen no `sipherd cluster apply`")
-        self._describe_nodes()
-        differing = [node for node in self._nodes if list_changed(node.state.files, self._files)]
-        self._previous = self._own.state.record.previous
-        if differing and not self._options.undo:
-            self._previous = select_needed(differing[0].state.files, self._files)
-        for node in differing:
-            if key_name in list_changed(node.state.files, self._files) and not self._options.force:
-                raise SipherdError(
-                    f"{key_name} differs on node {node.number}, and nodes with different keys cannot replicate: "
-                    "add --force, and then restart all nodes"
-                )
-            if self._own.number in node.state.record.skipped_nodes and not self._options.force:
-                raise SipherdError(
-                    f"this node has missed a change, which this would revert: run the command on node {node.number}, "
-                    "or add --force"
-                )
-        self._has_differences = bool(differing)
-        self._show_differences(differing)
-        self._check_nodes()
+    def _lock_nodes(self) -> None:
+        for node in sorted(self._nodes, key=lambda node: node.number):  # one order, so that two runs cannot deadlock
+            try:
+                self._step(node, "lock")
+            except StepFailed as error:
+                if not (error.response.is_unreachable and self._options.skip_unreachable):
+                    raise
+                self._say(f"Skipping {error.reasons}")
+                self._nodes.remove(node)
+                self._result["skipped"].append(node.number)
 
     def _describe_nodes(self) -> None:
-        for node in list(self._nodes):
-            try:
-                node.state = self._step(node, Request(step="describe", names=[*self._files]))
-            except StepFailed as error:
-                if node is self._own or not self._options.skip_unreachable:
-                    raise SipherdError(f"{error}.\nTo go on without that node, add --skip-unreachable") from None
-                self._say(f"Skipping {error}.")
-                self._nodes.remove(node)
-                self._skipped.append(node.number)
+        """Read on every node all files that any node has, or had in a version."""
+        wanted: set[str] = set()
+        asked: dict[int, set[str]] = {}
+        while node := next((each for each in self._nodes if asked.get(each.number) != wanted), None):
+            node.state = self._step(node, "describe", names=sorted(wanted)).description
+            wanted = wanted.union(node.state.files, *(version.files for version in node.state.log))
+            asked[node.number] = wanted
 
-    def _show_differences(self, differing: list[Node]) -> None:
+    def _plan(self, rules: SharingRules) -> None:
+        def new_version(log: list[Version], files: FileSet) -> Version:
+            return create_version(log, files, self._own.number, self._operator, time.time())
+
+        self._describe_nodes()
+        if not self._own.state.shared:
+            raise SipherdError("this node's configuration has become invalid: run `sipherd check`")
+        planner = Planner(self._options, rules, {node.number: node.state for node in self._nodes}, self, new_version)
+        changes = planner.plan(bool(self._result["skipped"]))
+        for node in self._nodes:
+            node.change = changes[node.number]
+            # Fetch now what the node will need, because the node that has it may fail later.
+            self._fetch_for(node, (version.files for version in node.change.log))
+        self._result["version"] = self._own.change.log[-1].number
+
+    def _show_differences(self, rules: SharingRules) -> None:
+        writer = DifferenceWriter(self.read, self._options.config.name, self._options.show_policy)
         numbers_by_difference: dict[tuple[str, ...], list[str]] = {}
-        for node in differing:
-            lines = tuple(describe_difference(node.state.files, self._files))
-            numbers_by_difference.setdefault(lines, []).append(str(node.number))
+        for node in self._nodes:
+            if lines := tuple(writer.describe(node.change.before, node.change.after)):
+                numbers_by_difference.setdefault(lines, []).append(str(node.number))
         for lines, numbers in numbers_by_difference.items():
             self._say("\n".join([f"On node {' and '.join(numbers)}:", *(f"  {line}" for line in lines)]))
-        if not differing:
-            self._say(f"{'The other nodes' if self._skipped else 'All nodes'} already have these files.")
+        last = self._own.state.log[-1:]
+        if not numbers_by_difference and last and not self._own.has_version:
+            lines = tuple(writer.describe(last[0].files, self._own.change.after))
+            self._say("\n".join([f"Since version {last[0].number}:", *(f"  {line}" for line in lines)]))
+        for node in self._nodes:
+            others = set(node.state.shared) - node.change.before.keys() - node.change.after.keys()
+            if names := sorted(name for name in others if not is_ignored(name, rules.ignore_patterns)):
+                self._warn(f"node {node.number} keeps what is not in this version: {', '.join(names)}")
 
     def _check_nodes(self) -> None:
         for node in self._nodes:
-            response = self._step(node, Request(step="check", files=self._files))
-            node.needs_restart = bool(response.restart_settings)
+            if node.has_version and (node.state.is_up_to_date or not node.state.is_running):
+                continue
+            change = node.change.model_copy(update={"log": []})
+            response = self._step(node, "check", change=change, contents=self._fetch_for(node, [change.after]))
+            node.action = "restart" if response.restart_settings else "reload"
             reason = f"node {node.number} needs a restart for {', '.join(response.restart_settings)}"
-            if node.needs_restart and not self._options.restart:
+            if response.restart_settings and not self._options.restart:
                 raise SipherdError(f"{reason}: add --restart, which restarts one node after the other")
-            if node.needs_restart and not response.can_restart:
+            if response.restart_settings and not response.can_restart:
                 raise SipherdError(f"{reason}, but its server is not systemd's unit sipherd")
         for node in self._nodes:
-            if node.needs_restart and node.state.is_active and (mover := self._mover()).has_virtual_ip:
+            if node.action == "restart" and node.state.is_active and (mover := self._find_mover()):
                 mover.require_successor(node.number)
+
+    def _find_mover(self) -> ServiceMover | None:
+        """Return what moves the virtual IP; None if there is none. Raise SipherdError if this node's server is down."""
+        if not self._own.state.is_running:
+            raise SipherdError("a restart of the active node needs a switchover: start this node's server first")
+        mover = self._mover()
+        return mover if mover.has_virtual_ip else None
 
     # -- changing ----------------------------------------------------------------------------------
 
+    def _install(self, node: Node) -> None:
+        if not node.has_version:
+            node.may_have_installed = True
+            contents = self._fetch_for(node, (version.files for version in node.change.log))
+            self._step(node, "install", change=node.change, contents=contents)
+
     def _update(self, node: Node) -> None:
-        if node.needs_restart:
+        if node.action == "restart":
             self._vacate(node)
-        self._changed_nodes.append(node)
-        self._step(node, Request(step="install", files=self._files))
-        node.is_restarted = node.needs_restart
-        response = self._step(node, Request(step="restart" if node.needs_restart else "reload"))
-        self._say(f"Node {node.number}: {response.summary}.")
-        for warning in response.warnings:
-            self._say(f"  warning: {warning}.")
+        if node is not self._own:
+            self._install(node)
+        if node.action is None:
+            return
+        node.may_have_loaded = True
+        try:
+            self._step(node, node.action)
+        except StepFailed as error:
+            node.may_have_loaded = not error.response.is_rejected
+            raise
 
     def _vacate(self, node: Node) -> None:
         """Move the service off a node that is about to restart."""
-        if self._own.state.is_running and (mover := self._mover()).has_virtual_ip and mover.holder == node.number:
-            self._say(mover.switch_over(_REJOIN_TIMEOUT_S))
+        if not any(each.state.is_active for each in self._nodes) or not self._own.state.is_running:
+            return
+        if (mover := self._find_mover()) and mover.holder == node.number:
+            self._say(mover.switch_over(timeout_s=_REJOIN_TIMEOUT_S).text)
+
+    def _finish(self) -> None:
+        for node in reversed(self._nodes):
+            if node.may_have_installed or node.state.is_unfinished:
+                try:
+                    self._step(node, "finish")
+                except StepFailed as error:
+                    self._warn(error.reasons.removesuffix("."))
+        version = self._own.change.log[-1]
+        name = f"version {version.number}" + (f" (as version {version.restores})" if version.restores else "")
+        nodes = "The other nodes" if self._result["skipped"] else "All nodes"
+        if self._result["changed"]:
+            self._say(f"{nodes} have {name}.")
+        else:
+            self._say(f"{nodes} already have {name}. Nothing has changed.")
+        for number in self._result["skipped"]:
+            self._say(f"Node {number} keeps its files. When it is back, run `sipherd cluster apply` here.")
+
+    # -- after a failure ---------------------------------------------------------------------------
 
     def _restore(self) -> str:
         """Return all changed nodes to their former state, and say whether that has worked."""
-        if not self._has_differences:  # `_previous` is then from an earlier run, which may have succeeded long ago
-            return "No file has changed. Run the command again, or with --undo"
+        if not any(node.may_have_installed for node in self._nodes):
+            self._result["changed"] = any(node.may_have_loaded for node in self._nodes)
+            return "No file has changed. Correct the cause, and run the command again"
         failures = []
-        # A node that has failed to restart must serve again before another one leaves the service.
-        for node in reversed(self._changed_nodes):
+        # The node that has failed comes first, because it must serve again before another one leaves the service.
+        for node in sorted(self._nodes, key=lambda node: (node.state.is_active, node is self._own), reverse=True):
             try:
                 self._restore_node(node)
             except SipherdError as error:
                 failures.append(f"{str(error).removesuffix('.')}.")
         if failures:
-            return "\n".join([*failures, "Not every node is restored. Run the command again, or with --undo"])
-        return "All nodes run the previous version." + " Your files here are as you left them" * (
-            not self._options.undo
-        )
+            return "\n".join([*failures, "Not every node is restored. Correct the cause, and run the command again"])
+        self._result["changed"] = False
+        return "All nodes run the previous version, and have their files as they were"
 
     def _restore_node(self, node: Node) -> None:
-        # This node's files are already the operator's new ones, so those of its server are the peers'.
-        is_edited = node is self._own and not self._options.undo
-        if is_edited and node.has_rejected:
+        change = node.change
+        if node.may_have_installed:
+            back = Change(
+                before=change.after,
+                after=change.before,
+                log=node.state.log,
+                foreign_links=node.state.foreign_links,
+                is_unfinished=node.state.is_unfinished,
+            )
+            self._step(node, "install", change=back)
+        if not node.may_have_loaded or node.action is None:
             return
-        had_new_files = not self._options.undo and not list_changed(node.state.files, self._files)
-        self._step(node, Request(step="install", files=self._previous if had_new_files else node.state.files))
-        if node.has_rejected:
+        if node.action == "restart":
+            self._vacate(node)
+        if node.changed_files:
+            self._step(node, node.action)
             return
-        try:
-            if node.is_restarted and node is not self._changed_nodes[-1]:
-                self._vacate(node)
-            self._step(node, Request(step="restart" if node.is_restarted else "reload"))
-        finally:
-            if is_edited:
-                self._step(node, Request(step="install", files=self._files))
+        # Its files were the new ones from the start. They stay, but its server gets those of the previous version.
+        previous = self._find_previous_files(node)
+        if previous is None:
+            raise SipherdError(f"node {node.number} runs the new files, because it has no previous version")
+        lent = Change(before=change.before, after=previous, log=[])
+        self._step(node, node.action, change=lent, contents=self._fetch_for(node, [previous]))
+
+    def _find_previous_files(self, node: Node) -> FileSet | None:
+        log = node.state.log or node.change.log[:-1]
+        return log[-1].files if log else None
 
 
-def apply_to_cluster(options: ApplyOptions, say: Callable[[str], None]) -> None:
-    """Run the command on the nodes of `[cluster] peers`."""
+def apply_to_cluster(options: ApplyOptions, report: Report) -> None:
+    """Run the command on the nodes of this cluster."""
+    if options.undo + options.merge + (options.to_version is not None) > 1:
+        raise SipherdError("--undo, --to-version and --merge exclude each other")
     try:
         config = load_config(options.config, NeededSecrets.NONE)
     except ConfigError as error:
         raise ConfigError([*error.errors, "Nothing has changed."]) from None
-    peers = config.cluster.peers  # those of `further` clusters are other sites, with their own addresses
-    if not peers:
-        raise SipherdError("[cluster] peers lists no other node: use `sipherd reload`")
-    files = read_files(config.path.parent, list_shared_files(config))
-    key_name = next((name for name in files if config.path.parent / name == config.cluster.key_file), "")
+    require_shared_config(config)
+    hosts, replicating = _find_peers(config, dict(options.peers))
+    directory = config.path.parent
+    names = list_shared_files(config)
+    key_name = next((name for name in names if directory / name == config.cluster.key_file), "")
+    ignored_kinds = {ProblemKind.DIFFERENCE, *options.ignore}
     with ExitStack() as sessions:
-        nodes = [Node(config.node.id, NodeAgent(config.path))]
-        for number, url in sorted(peers.items()):
-            agent = sessions.enter_context(closing(SshAgent(options.ssh, url.host, config.path, options.sudo)))
-            nodes.append(Node(number, agent))
+        nodes = [Node(config.node.id, sessions.enter_context(closing(NodeAgent(config.path))))]
+        for number, host in sorted(hosts.items()):
+            agent = SshAgent(options.ssh, host, config.path, options.sudo, number in replicating)
+            nodes.append(Node(number, sessions.enter_context(closing(agent))))
+        run = ApplyRun(options, nodes, lambda: ServiceMover(config.node.runtime_dir, ignored_kinds), report)
         try:
-            ApplyRun(options, nodes, lambda: ServiceMover(config.node.runtime_dir, True), say).run(files, key_name)
+            run.run(SharingRules(read_ignore_patterns(directory), key_name))
         except KeyboardInterrupt:
-            say("Interrupted. Every node still serves; run the command again to finish.")
+            report.say("Interrupted. Run the same command again to finish.")
             raise
+
+
+def _find_peers(config: Config, given_hosts: dict[int, str]) -> tuple[dict[int, str], set[int]]:
+    """Return the host of each other node, and the nodes that are up according to the cluster link.
+
+    The nodes of `further` clusters are other sites, with their own addresses and so their own configuration.
+    """
+    hosts = {number: url.host for number, url in config.cluster.peers.items()}
+    replicating = set()
+    with suppress(SipherdError):
+        clusters = call_server(config.node.runtime_dir, "clusterer_list")["Clusters"]
+        for peer in (peer for each in clusters if each["cluster_id"] == config.cluster.id for peer in each["Nodes"]):
+            if config.cluster.from_database:
+                hosts[peer["node_id"]] = parse_cluster_url(peer["url"]).host
+            if peer["link_state"] == "Up":
+                replicating.add(peer["node_id"])
+    hosts |= given_hosts
+    hosts.pop(config.node.id, None)
+    if not hosts:
+        raise SipherdError("no other node is known: use `sipherd reload`, or name the others with --peer ID=HOST")
+    return hosts, replicating

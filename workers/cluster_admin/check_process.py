@@ -1,7 +1,8 @@
 """Checks a configuration and its policy, in a process of its own because that runs the policy.
 
-    python -m workers.cluster_admin.check_process CONFIG REAL_DIRECTORY
+    python -m workers.cluster_admin.check_process CONFIG PREFIX PATH...
 
+The configuration finds each PATH below the directory PREFIX.
 The input is the running server's restart-only settings, and the last line of the output is a `Response`.
 """
 
@@ -18,7 +19,7 @@ from workers.settings.policy_check import check_policy
 from workers.settings.reloadable import list_restart_settings
 
 
-def _check(path: Path, real_directory: str, running_text: str) -> Response:
+def _check(path: Path, prefix: str, moved: list[str], running_text: str) -> Response:
     try:
         config = load_config(path)
         check_policy(config)
@@ -27,12 +28,12 @@ def _check(path: Path, real_directory: str, running_text: str) -> Response:
     except (SipherdError, OSError) as error:
         return Response(errors=[str(error)])
     # A path in the running server's settings may be relative to the configuration's directory, or not.
-    as_given, as_staged = (
-        list_restart_settings(json.loads(text), config)
-        for text in (running_text, running_text.replace(f"{real_directory}/", f"{path.parent}/"))
-    )
+    staged_text = running_text
+    for moved_path in moved:
+        staged_text = staged_text.replace(moved_path, prefix + moved_path)
+    as_given, as_staged = (list_restart_settings(json.loads(text), config) for text in (running_text, staged_text))
     return Response(restart_settings=[name for name in as_given if name in as_staged])
 
 
 if __name__ == "__main__":
-    print(f"\n{_check(Path(sys.argv[1]), sys.argv[2], sys.stdin.read()).model_dump_json()}", end="")
+    print(f"\n{_check(Path(sys.argv[1]), sys.argv[2], sys.argv[3:], sys.stdin.read()).model_dump_json()}", end="")

@@ -1,14 +1,16 @@
-"""The files that all nodes share: which they are, and how two versions of them differ.
-
-A file's name is relative to the configuration's directory if it is in there, and otherwise absolute.
-"""
+"""Finds the files that all nodes share, and reads them with their modes, owners and links."""
 
 from __future__ import annotations
 
+import grp
+import os
+import pwd
 import re
+import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from difflib import unified_diff
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
@@ -16,81 +18,133 @@ from proxy.errors import SipherdError
 from workers.backup.config_files import find_config_files
 from workers.backup.databases import is_sqlite_database
 from workers.backup.directory_scan import DirectoryScan
+from workers.cluster_admin.versions import Contents, FileEntry, FileSet, compute_digest, find_version_directory
 from workers.cluster_setup.host_files import NODE_ID_FILE
 from workers.settings.secret_values import FILE_PREFIX
 from workers.settings.sections import Config
+from workers.settings.text_files import read_text
 from workers.settings.toml_file import parse_config_toml, read_config_text
 
+IGNORE_FILE: Final = ".applyignore"
 MAX_TOTAL_BYTES: Final = 64 << 20
-_LEFTOVER_NAME: Final = re.compile(r".*(\.old|\.restoring|\.sw[a-p]|\.dpkg-\w+|~)")
-_SHOWN_SUFFIXES: Final = (".toml", ".py")  # other files may be keys or passwords
-_MAX_DIFF_LINES: Final = 200  # per file
-_SECRET_VALUE: Final = re.compile(
-    r"""(?i)((?:password|secret|token|ha1|key)\w*["']?\s*[=:]\s*(["']))(?!file:|env:)(?:\\.|(?!\2).)+"""
-)
-_URL_PASSWORD: Final = re.compile(r"(://[^:/@\s]*:)[^@\s]+@")
+_LEFTOVER_NAME: Final = re.compile(r".*(\.old|\.restoring|\.sw[a-p]|\.dpkg-\w+|~)|#.*#|\.#.*")
+
+
+@dataclass
+class Snapshot:
+    """The shared files of a node at one moment."""
+
+    files: FileSet = field(default_factory=dict)
+    contents: Contents = field(default_factory=dict)
+    foreign_links: dict[str, str] = field(default_factory=dict)  # the targets of links out of the shared directories
+
+
+def read_ignore_patterns(directory: Path) -> list[str]:
+    """Return the patterns of the files that each node keeps for itself."""
+    with suppress(FileNotFoundError):
+        lines = (line.strip().rstrip("/") for line in read_text(directory / IGNORE_FILE).splitlines())
+        return [line for line in lines if line and not line.startswith("#")]
+    return []
+
+
+def is_ignored(name: str, patterns: Iterable[str]) -> bool:
+    """Return True if a pattern matches a file's name, or one of its directories."""
+    paths = [name, *map(str, Path(name).parents[:-1])]
+    return name != IGNORE_FILE and any(fnmatchcase(path, pattern) for pattern in patterns for path in paths)
+
+
+def require_shared_config(config: Config) -> None:
+    """Raise SipherdError if copying the configuration would give another node this node's ID."""
+    is_kept_local = is_ignored(config.path.name, read_ignore_patterns(config.path.parent))
+    if not is_kept_local and not isinstance(_read_id_setting(config), str):
+        raise SipherdError(
+            f'{config.path} has this node\'s ID, so no other node can use it. Set [node] id = "file:{NODE_ID_FILE}" '
+            f"as in docs/cluster.md#one-configuration-for-all-nodes, or list {config.path.name} in {IGNORE_FILE}"
+        )
+
+
+def _read_id_setting(config: Config) -> object:
+    return parse_config_toml(config.path, read_config_text(config.path)).get("node", {}).get("id")
+
+
+def list_used_files(config: Config) -> list[Path]:
+    """Return the configuration, the files that it names, and those next to it and to the policy."""
+    versions = find_version_directory(config.node.runtime_dir)
+    return [
+        path
+        for path in (*find_config_files(config, (), DirectoryScan(config)).values(), config.path)
+        if not path.is_relative_to(versions)
+        if not _LEFTOVER_NAME.fullmatch(path.name) and not is_sqlite_database(path)
+    ]
 
 
 def list_shared_files(config: Config) -> list[str]:
     """Return the names of the configuration, the policy, the certificates and the other files next to them."""
     directory = config.path.parent
-    own_id = parse_config_toml(config.path, read_config_text(config.path)).get("node", {}).get("id")
-    if not isinstance(own_id, str):
-        raise SipherdError(f"{config.path} is specific to this node: `sipherd cluster init` writes one for all nodes")
-    own_files = {directory / NODE_ID_FILE, directory / own_id.removeprefix(FILE_PREFIX)}
+    own_files = {directory / NODE_ID_FILE, directory / str(_read_id_setting(config)).removeprefix(FILE_PREFIX)}
     if config.cluster.key_file and not config.cluster.shared_key:
         own_files.add(config.cluster.key_file)
     certificates = {config.tls.certificate, config.tls.key, config.control.certificate, config.control.key}
+    certificates.update(path for pair in config.tls.more for path in (pair.certificate, pair.key))
     roots = [directory, *([config.routing.script.parent] if "script" in config.routing.model_fields_set else [])]
-    paths = [
-        path
-        for path in find_config_files(config, (), DirectoryScan(config)).values()
-        if (path in certificates or any(map(path.is_relative_to, roots))) and path not in own_files
-        if not _LEFTOVER_NAME.fullmatch(path.name) and not is_sqlite_database(path)
-    ]
-    if sum(path.stat().st_size for path in paths) > MAX_TOTAL_BYTES:
-        largest = max(paths, key=lambda path: path.stat().st_size)
-        raise SipherdError(f"the files exceed {MAX_TOTAL_BYTES >> 20} MiB: move {largest} to another directory")
-    names = {str(path.relative_to(directory) if path.is_relative_to(directory) else path) for path in paths}
-    return [*sorted(names), config.path.name]
+    paths: set[Path] = set()
+    for path in set(list_used_files(config)) - own_files:
+        if root := next((root for root in roots if path.is_relative_to(root)), None):
+            paths.update(_list_components(root, path))
+        elif path in certificates:
+            paths.add(path)
+    patterns = read_ignore_patterns(directory)
+    names = (str(path.relative_to(directory) if path.is_relative_to(directory) else path) for path in paths)
+    return sorted(name for name in names if not is_ignored(name, patterns))
 
 
-def read_files(directory: Path, names: Iterable[str]) -> dict[str, bytes]:
-    """Return the contents of those files that exist."""
-    files = {}
-    for name in names:
-        with suppress(FileNotFoundError):
-            files[name] = (directory / name).read_bytes()
-    return files
+def _list_components(root: Path, path: Path) -> Iterator[Path]:
+    """Yield the directories between `root` and a file, and the file. Stop at a link that stays within `root`."""
+    current = root
+    for part in path.relative_to(root).parts:
+        current /= part
+        yield current
+        if _is_link_within(current, root):
+            return
 
 
-def select_needed(files: dict[str, bytes], shared_names: Iterable[str]) -> dict[str, bytes]:
-    """Return a node's files without those that only it has, unless its configuration or policy mentions them."""
-    texts = b"\n".join(content for name, content in files.items() if name.endswith(_SHOWN_SUFFIXES))
-    shared = set(shared_names)
-    return {
-        name: content
-        for name, content in files.items()
-        if name in shared or Path(name).name.removesuffix(".py").encode() in texts
-    }
+def _is_link_within(path: Path, directory: Path) -> bool:
+    return path.is_symlink() and Path(os.path.normpath(path.parent / path.readlink())).is_relative_to(directory)
 
 
-def list_changed(old: dict[str, bytes], new: dict[str, bytes]) -> list[str]:
-    """Return the names of the files that installing `new` would write."""
-    return [name for name, content in new.items() if old.get(name) != content]
+def take_snapshot(directory: Path, names: Iterable[str]) -> Snapshot:
+    """Read those of the named files that exist. Raise SipherdError if they are too large."""
+    snapshot = Snapshot()
+    total_bytes = 0
+    for name in sorted(set(names)):
+        path = directory / name
+        if any(snapshot.files.get(str(parent), FileEntry()).kind == "link" for parent in Path(name).parents):
+            continue  # it is listed under its real name
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if _is_link_within(path, path.parent if os.path.isabs(name) else directory):
+                snapshot.files[name] = FileEntry(kind="link", target=os.readlink(path))
+                continue
+            status = path.stat()
+            if stat.S_ISDIR(status.st_mode):
+                snapshot.files[name] = _build_entry(status, "")
+            elif stat.S_ISREG(status.st_mode):
+                if (total_bytes := total_bytes + status.st_size) > MAX_TOTAL_BYTES:
+                    limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
+                    raise SipherdError(f"the files exceed {limit} at {path}: list the large ones in {IGNORE_FILE}")
+                content = path.read_bytes()
+                snapshot.files[name] = _build_entry(status, compute_digest(content))
+                snapshot.contents[snapshot.files[name].digest] = content
+                if path.is_symlink():
+                    snapshot.foreign_links[name] = os.readlink(path)
+    return snapshot
 
 
-def describe_difference(old: dict[str, bytes], new: dict[str, bytes]) -> Iterator[str]:
-    """Yield lines that show what installing `new` would change, without secrets."""
-    for name in list_changed(old, new):
-        yield f"{name} {'changes' if name in old else 'is new'}"
-        if name in old and name.endswith(_SHOWN_SUFFIXES):
-            before, after = (files[name].decode(errors="replace").splitlines() for files in (old, new))
-            lines = list(unified_diff(before, after, n=1, lineterm=""))[2:]
-            yield from (f"    {_hide_secrets(line)}" for line in lines[:_MAX_DIFF_LINES])
-            if len(lines) > _MAX_DIFF_LINES:
-                yield f"    and {len(lines) - _MAX_DIFF_LINES} more lines"
-
-
-def _hide_secrets(line: str) -> str:
-    return _URL_PASSWORD.sub(r"\1***@", _SECRET_VALUE.sub(r"\1***", line))
+def _build_entry(status: os.stat_result, digest: str) -> FileEntry:
+    owner = str(status.st_uid)
+    group = str(status.st_gid)
+    with suppress(KeyError):
+        owner = pwd.getpwuid(status.st_uid).pw_name
+    with suppress(KeyError):
+        group = grp.getgrgid(status.st_gid).gr_name
+    kind: Final = "file" if digest else "directory"
+    return FileEntry(kind=kind, digest=digest, mode=stat.S_IMODE(status.st_mode), owner=owner, group=group)

@@ -1,47 +1,63 @@
 """The messages between `sipherd cluster apply` and the agent on each node, as one line of JSON each.
 
-Unknown fields are ignored, because the nodes may run different versions.
+Unknown fields are ignored, because the nodes may run different versions. An empty line is a heartbeat.
 """
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 from pydantic import BaseModel, ConfigDict
+
+from workers.cluster_admin.node_files import Change
+from workers.cluster_admin.versions import Contents, FileSet, Version
+
+PROTOCOL: Final = 2  # version 1.2 sends none, and overwrites files without comparing versions
+HEARTBEAT_INTERVAL_S: Final = 5.0
+
+Step = Literal["greet", "lock", "describe", "fetch", "check", "install", "reload", "restart", "finish"]
 
 
 class _Message(BaseModel):
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
 
-class ApplyRecord(_Message):
-    """What a node stores about the latest `apply`."""
-
-    run_id: str = ""  # a run stops when it finds that another one has begun
-    previous: dict[str, bytes] = {}  # the files for `--undo`
-    skipped_nodes: list[int] = []
-
-
 class Request(_Message):
     """One step for a node."""
 
-    step: Literal["greet", "describe", "check", "begin", "install", "reload", "restart"]
-    run_id: str = ""
-    names: list[str] = []  # for "describe": the files to read
-    files: dict[str, bytes] = {}
-    record: ApplyRecord = ApplyRecord()
+    step: Step
+    operator: str = ""
+    origin: int = 0  # the node on which the command runs
+    names: list[str] = []  # for "describe": further files to read; for "fetch": digests
+    change: Change | None = None  # for "reload" and "restart": the files `after` are in place only meanwhile
+    contents: Contents = {}  # those that the node lacks
+
+
+class NodeDescription(_Message):
+    """The state of a node before a change."""
+
+    files: FileSet = {}  # those that are shared, requested, or in a version
+    shared: list[str] = []  # the names of those that its configuration selects
+    foreign_links: dict[str, str] = {}
+    log: list[Version] = []
+    is_unfinished: bool = False
+    stored_digests: list[str] = []
+    is_running: bool = False
+    is_active: bool = False
+    is_up_to_date: bool = False  # the server has loaded the files as they are now
 
 
 class Response(_Message):
     """The result of a step. `errors` is empty if it has succeeded."""
 
+    protocol: int = 0
     errors: list[str] = []
-    is_superseded: bool = False  # another run has begun
+    advice: str = ""  # what to do about the errors
+    is_unreachable: bool = False  # the node may be down, so `--skip-unreachable` applies
+    is_denied: bool = False  # the agent does not run as root
     is_rejected: bool = False  # the server has rejected a reload, and so runs what it ran before
-    is_running: bool = False
-    is_active: bool = False
-    files: dict[str, bytes] = {}
-    record: ApplyRecord = ApplyRecord()
+    description: NodeDescription = NodeDescription()
+    contents: Contents = {}
     restart_settings: list[str] = []  # those that differ from the running server's, and need a restart
     can_restart: bool = False
     warnings: list[str] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import re
 import subprocess
 import sys
 import tempfile
@@ -14,8 +15,10 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-from workers.cluster_admin.file_sets import list_changed, read_files
+from workers.cluster_admin.file_writer import set_permissions
 from workers.cluster_admin.messages import Response
+from workers.cluster_admin.node_files import Change
+from workers.cluster_admin.versions import Contents, FileEntry, list_changed
 from workers.cluster_setup.host_files import find_server_owner
 from workers.settings.host_values import VARIABLE_REFERENCE
 from workers.settings.secret_values import ENV_PREFIX
@@ -26,32 +29,36 @@ _CHECK_MODULE: Final = "workers.cluster_admin.check_process"
 _CHECK_TIMEOUT_S: Final = 120
 
 
-def check_files(config: Path, runtime_dir: Path, files: dict[str, bytes], running: dict[str, Any]) -> Response:
-    """Check a configuration as it would be with `files`. Those outside its directory are checked as they are now."""
-    directory, (user, group) = config.parent, find_server_owner(runtime_dir)
-    changed = [name for name in list_changed(read_files(directory, files), files) if not os.path.isabs(name)]
+def check_files(
+    config: Path, runtime_dir: Path, change: Change, contents: Contents, running: dict[str, Any]
+) -> Response:
+    """Check a configuration as it would be after a change."""
+    user, group = find_server_owner(runtime_dir)
     is_other_user = user != os.geteuid()
+    changed = list_changed(change.before, change.after)
+    text = contents[change.after[config.name].digest] if _is_regular(change, config.name) else config.read_bytes()
     with tempfile.TemporaryDirectory(prefix="sipherd-apply-") as temporary:
-        staging = Path(temporary, directory.name) if changed else directory
+        prefix = temporary if changed else ""
+        moved = [f"{config.parent}/"]
         if changed:
-            # The server must be able to read what stays, so the policy's modules are the only other copies.
-            copies = {name: files[name] for name in files if name in changed or name.endswith(".py")}
-            copies = {name: content for name, content in copies.items() if not os.path.isabs(name)}
-            _mirror(directory.parent, Path(temporary), {f"{directory.name}/{n}": x for n, x in copies.items()}, group)
+            os.chown(temporary, -1, group)
+            os.chmod(temporary, 0o750)
+            _Mirror(Path(temporary), config.parent, change, contents).fill()
+            moved += _point_at_mirror(Path(f"{prefix}{config}"), text, prefix, [*change.after])
         result = subprocess.run(
-            [sys.executable, "-B", "-m", _CHECK_MODULE, str(staging / config.name), str(directory)],
+            [sys.executable, "-B", "-m", _CHECK_MODULE, f"{prefix}{config}", prefix, *moved],
             input=json.dumps(running),
             capture_output=True,
             text=True,
             timeout=_CHECK_TIMEOUT_S,
             cwd=SOURCE_ROOT_DIRECTORY,
-            env=_read_server_variables(runtime_dir, files[config.name]) | os.environ,
+            env=_read_server_variables(runtime_dir, text) | os.environ,
             user=user if is_other_user else None,
             group=group if is_other_user else None,
             extra_groups=_list_groups(user, group) if is_other_user else None,
         )
     try:
-        return Response.model_validate_json(result.stdout.rpartition("\n")[2].replace(str(staging), str(directory)))
+        return Response.model_validate_json(result.stdout.rpartition("\n")[2].replace(temporary, ""))
     except ValidationError:
         return Response(errors=[f"the check has crashed: {' '.join(result.stderr.splitlines()[-1:])}"])
 
@@ -62,24 +69,66 @@ def _list_groups(user: int, group: int) -> list[int]:
     return []
 
 
-def _mirror(source: Path, target: Path, files: dict[str, bytes], group: int) -> None:
-    """Fill the directory `target` with `files`, and with links to all else in `source`."""
-    os.chown(target, -1, group)
-    target.chmod(0o750)
-    files_by_entry: dict[str, dict[str, bytes]] = {}
-    for name, content in files.items():
-        entry, _, rest = name.partition("/")
-        files_by_entry.setdefault(entry, {})[rest] = content
-    for entry, contents in files_by_entry.items():
-        if "" in contents:
-            (target / entry).write_bytes(contents[""])
-            (target / entry).chmod(0o644)
+def _is_regular(change: Change, name: str) -> bool:
+    return name in change.after and change.after[name].kind == "file"
+
+
+class _Mirror:
+    """The file system as it would be after a change, below `root`. All that stays is a link to the original."""
+
+    def __init__(self, root: Path, directory: Path, change: Change, contents: Contents) -> None:
+        self._root = root
+        self._contents = contents
+        self._before = {directory / name: entry for name, entry in change.before.items()}
+        self._after = {directory / name: entry for name, entry in change.after.items()}
+        self._directories = {directory, *(parent for path in self._before | self._after for parent in path.parents)}
+
+    def fill(self) -> None:
+        """Create the tree."""
+        self._fill_directory(Path("/"))
+
+    def _fill_directory(self, directory: Path) -> None:
+        paths = {path for path in (*self._after, *self._directories) if path.parent == directory != path}
+        with suppress(OSError):
+            paths.update(directory.iterdir())
+        for path in paths:
+            staged = Path(f"{self._root}{path}")
+            entry = self._after.get(path)
+            if entry is not None and entry.kind == "link":
+                staged.symlink_to(f"{self._root}{entry.target}" if os.path.isabs(entry.target) else entry.target)
+            elif entry is not None and entry.kind == "file":
+                self._add_file(path, staged, entry)
+            elif entry is not None or path in self._directories:
+                staged.mkdir()
+                self._fill_directory(path)
+                set_permissions(staged, entry or FileEntry(mode=0o755))
+            elif path not in self._before and path != self._root:
+                staged.symlink_to(path)
+
+    def _add_file(self, path: Path, staged: Path, entry: FileEntry) -> None:
+        # The server must be able to read what stays. Python would follow a link, and import the former modules.
+        if entry == self._before.get(path) and path.suffix != ".py":
+            staged.symlink_to(path)
         else:
-            (target / entry).mkdir()
-            _mirror(source / entry, target / entry, contents, group)
-    with suppress(FileNotFoundError):
-        for entry in set(os.listdir(source)) - files_by_entry.keys():
-            (target / entry).symlink_to(source / entry)
+            staged.write_bytes(self._contents[entry.digest])
+            set_permissions(staged, entry)
+
+
+def _point_at_mirror(staged_config: Path, text: bytes, prefix: str, names: list[str]) -> list[str]:
+    """Have the staged configuration name the mirror's copy of each shared file that it names by its absolute path."""
+    directory = str(staged_config.parent).removeprefix(prefix)
+    paths = [path for name in names if (path := os.path.join(directory, name)).encode() in text]
+    if not paths:
+        return []
+    for path in paths:
+        text = re.sub(b"(?<=[\"':])%b(?=[\"'])" % re.escape(path.encode()), f"{prefix}{path}".encode(), text)
+    status = staged_config.stat()
+    staged_config.unlink()
+    staged_config.write_bytes(text)
+    with suppress(PermissionError):
+        os.chown(staged_config, status.st_uid, status.st_gid)
+    staged_config.chmod(status.st_mode)
+    return [path for path in paths if not path.startswith(f"{directory}/")]
 
 
 def _read_server_variables(runtime_dir: Path, config_text: bytes) -> dict[str, str]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from proxy.errors import SipherdError
 from workers.control.client import send_command
@@ -19,8 +19,10 @@ from workers.system.kernel_addresses import is_assigned_address
 _POLL_INTERVAL_S: Final = 0.1
 _READINESS_TIMEOUT_S: Final = 3.0  # under load, a peer is always a few changes behind now and then
 _SWITCHOVER_TIMEOUT_S: Final = 15.0
-_RETURN_TIMEOUT_S: Final = 30.0
+_RETURN_TIMEOUT_S: Final = 30.0  # for any node to serve
+_SETTLING_TIMEOUT_S: Final = 8.0  # for keepalived and the reports to notice that maintenance has ended
 _RELAY_DRAIN_TIMEOUT_S: Final = 60.0
+_PASSING_PROBLEMS: Final = (ProblemKind.UNSYNCHRONISED, ProblemKind.UNCHECKED, ProblemKind.VIRTUAL_IP)
 _FAULTS_THAT_A_SWITCHOVER_LEAVES: Final = (
     ProblemKind.MAINTENANCE,
     ProblemKind.IMPAIRED,
@@ -48,16 +50,32 @@ def wait_for(condition: Callable[[], object], timeout_s: float) -> bool:
     return True
 
 
+def list_problems(failover: dict[str, Any]) -> list[ReadinessProblem]:
+    """Return the problems in the `Failover` part of `cluster_status`. Version 1.2 gives neither kinds nor nodes."""
+    if "problem_details" not in failover:
+        return [ReadinessProblem(ProblemKind.OTHER, WHOLE_CLUSTER, text) for text in failover["problems"]]
+    return [ReadinessProblem(each["kind"], each["node"], each["text"]) for each in failover["problem_details"]]
+
+
 def _is_shared_local_relay(url: str) -> bool:
     host = parse_remote_endpoint(url.removeprefix("udp:"), DEFAULT_RTPENGINE_NG_PORT).host
     return any(is_assigned_address(each) and not ip_address(each).is_loopback for each in look_up_host(host))
 
 
-class ServiceMover:
-    """Moves the virtual IP through this node's server. `ignores_differences` accepts nodes with different files."""
+class Outcome(NamedTuple):
+    """The result of a command. `has_changed` is False if everything already was as requested."""
 
-    def __init__(self, directory: Path, ignores_differences: bool = False) -> None:
-        self._directory, self._ignores_differences = directory, ignores_differences
+    has_changed: bool
+    text: str
+    warnings: tuple[str, ...] = ()
+
+
+class ServiceMover:
+    """Moves the virtual IP through this node's server. Readiness problems of `ignored_kinds` do not prevent that."""
+
+    def __init__(self, directory: Path, ignored_kinds: Collection[str] = ()) -> None:
+        self._directory = directory
+        self._ignored_kinds = ignored_kinds
         self._own_id = 0
         self._failover: dict[str, Any] = {}
         self._read_status()
@@ -83,49 +101,55 @@ class ServiceMover:
         if not self.has_virtual_ip:
             raise SipherdError("no sharing tag has a virtual IP, or the running server is older than version 1.2")
 
-    def _list_obstacles(self, leaving: int) -> list[str]:
+    def _list_obstacles(self, leaving: int) -> list[ReadinessProblem]:
         """Return why the other nodes could not replace one. Its own faults are a reason to leave it, not to stay."""
         self._read_status()
         return [
-            problem.text
-            for problem in self._list_problems()
+            problem
+            for problem in list_problems(self._failover)
             if not (problem.node == leaving and problem.kind in _FAULTS_THAT_A_SWITCHOVER_LEAVES)
-            and not (self._ignores_differences and problem.kind == ProblemKind.DIFFERENCE)
-        ]
-
-    def _list_problems(self) -> list[ReadinessProblem]:
-        """Return the problems of the last status. A server of version 1.2 gives neither their kinds nor their nodes."""
-        if "problem_details" not in self._failover:
-            return [ReadinessProblem(ProblemKind.OTHER, WHOLE_CLUSTER, text) for text in self._failover["problems"]]
-        return [
-            ReadinessProblem(each["kind"], each["node"], each["text"]) for each in self._failover["problem_details"]
+            and problem.kind not in self._ignored_kinds
         ]
 
     def require_successor(self, leaving: int, timeout_s: float = _READINESS_TIMEOUT_S) -> None:
         """Raise SipherdError unless another node is ready to serve in place of `leaving`."""
-        obstacles: list[str] = []
+        obstacles: list[ReadinessProblem] = []
 
         def is_ready() -> bool:
             obstacles[:] = self._list_obstacles(leaving)
             return not obstacles
 
         if not wait_for(is_ready, timeout_s):
-            raise SipherdError(f"no other node is ready to replace node {leaving}: {'; '.join(obstacles)}")
+            reasons = "; ".join(problem.text for problem in obstacles)
+            kinds = sorted({problem.kind for problem in obstacles})
+            options = " ".join(f"--ignore {kind}" for kind in kinds)
+            advice = f".\nTo go on at your own risk, add {options}"
+            if {ProblemKind.UNREACHABLE, ProblemKind.MAINTENANCE}.intersection(kinds):
+                advice = ""  # that node would not take over anyway
+            raise SipherdError(f"no other node is ready to replace node {leaving}: {reasons}{advice}")
 
-    def switch_over(self, timeout_s: float = _READINESS_TIMEOUT_S) -> str:
-        """Move the service to another node, wait until that serves, and return a line that says so."""
+    def switch_over(self, to_node: int | None = None, timeout_s: float = _READINESS_TIMEOUT_S) -> Outcome:
+        """Move the service to another node, or make sure that `to_node` has it. Wait until that node serves."""
         self._require_virtual_ip()
+        members = [member["node_id"] for member in self._failover["members"]]
+        if to_node is not None and to_node not in members:
+            raise SipherdError(f"there is no node {to_node}: the nodes are {', '.join(map(str, members))}")
         if not wait_for(lambda: self._read_status()["leases"][0]["holder"], timeout_s):
             raise SipherdError(f"no node serves: {self._failover['leases'][0]['reason'] or 'see cluster_status'}")
         leaving = self.holder
+        if leaving == to_node:
+            return Outcome(False, f"Node {to_node} already serves.")
         self.require_successor(leaving, timeout_s)
         call_server(self._directory, "cluster_hand_over")
-        return self._wait_until_replaced(leaving)
+        text = self._wait_until_replaced(leaving)
+        if to_node not in (None, self.holder):
+            raise SipherdError(f"node {self.holder} has taken over, not node {to_node}: put it into maintenance first")
+        return Outcome(True, text)
 
     def _wait_until_replaced(self, leaving: int) -> str:
         def is_replaced() -> bool:
             self._read_status()
-            is_misplaced = any(problem.kind == ProblemKind.VIRTUAL_IP for problem in self._list_problems())
+            is_misplaced = any(problem.kind == ProblemKind.VIRTUAL_IP for problem in list_problems(self._failover))
             holders = [node["node_id"] for node in self._failover["members"] if node["has_virtual_ip"]]
             return self.holder != leaving and holders == [self.holder] and not is_misplaced
 
@@ -134,17 +158,24 @@ class ServiceMover:
             raise SipherdError(f"no other node has taken the virtual IP, check its keepalived: {state}")
         return f"Node {self.holder} serves now, in place of node {leaving}."
 
-    def begin_maintenance(self) -> list[str]:
-        """Take this node out of service until `end_maintenance`, and return the lines to print."""
+    def begin_maintenance(self) -> Outcome:
+        """Take this node out of service until `end_maintenance`."""
         self._require_virtual_ip()
+        has_changed = not self._failover["maintenance"]
         lines = []
         if self.holder == self._own_id:
-            lines.append(self.switch_over())
-        elif not self._failover["maintenance"]:
+            lines.append(self.switch_over().text)
+        elif has_changed:
             self.require_successor(self._own_id)
         call_server(self._directory, "cluster_maintenance", 1)
-        lines += map(self._empty_relay, self._list_own_relays())
-        return [*lines, f"Node {self._own_id} stays out of service, also after a reboot, until `maintenance off`."]
+        warnings = []
+        for url in self._list_own_relays():
+            if warning := self._empty_relay(url):
+                warnings.append(warning)
+            else:
+                lines.append(f"The media relay {url} is empty.")
+        lines.append(f"Node {self._own_id} stays out of service, also after a reboot, until `maintenance off`.")
+        return Outcome(has_changed, "\n".join(lines), tuple(warnings))
 
     def _list_own_relays(self) -> list[str]:
         """Return the relays on this machine that other nodes use too. Calls leave a loopback one with the service."""
@@ -152,24 +183,46 @@ class ServiceMover:
         return sorted(filter(_is_shared_local_relay, urls))
 
     def _empty_relay(self, url: str) -> str:
+        """Move the calls off a relay. Return a warning, or "" if it is empty."""
+
         def count_calls() -> int:
             return sum(each["calls"] for each in call_server(self._directory, "rtpengine_calls") if each["url"] == url)
 
         try:
             call_server(self._directory, "rtpengine_move", url)
         except SipherdError as error:
-            return f"Warning: the media relay {url} keeps its calls: {error}."
+            return f"the media relay {url} keeps its calls: {error}"
         if wait_for(lambda: not count_calls(), _RELAY_DRAIN_TIMEOUT_S):
-            return f"The media relay {url} is empty."
-        return f"Warning: {count_calls()} calls are still on the media relay {url}: see `sipherd ctl rtpengine_calls`."
+            return ""
+        return f"{count_calls()} calls are still on the media relay {url}: see `sipherd ctl rtpengine_calls`"
 
-    def end_maintenance(self) -> list[str]:
-        """Let this node serve again, wait until it could, and return the lines to print."""
+    def end_maintenance(self) -> Outcome:
+        """Let this node serve again, and wait until it does or could. Remaining problems are warnings."""
         self._require_virtual_ip()
+        has_changed = bool(self._failover["maintenance"])
         call_server(self._directory, "cluster_maintenance", 0)
         for url in self._list_own_relays():
             call_server(self._directory, "rtpengine_enable", url, "1")
-        if wait_for(lambda: self._read_status()["ready"], _RETURN_TIMEOUT_S):
-            role = "serves" if self.holder == self._own_id else "is the standby, and ready to take over"
-            return [f"Node {self._own_id} {role}."]
-        raise SipherdError(f"maintenance is off, but a failover is not ready: {'; '.join(self._failover['problems'])}")
+        if not wait_for(self._is_any_node_serving, _RETURN_TIMEOUT_S):
+            reasons = "; ".join(self._failover["problems"]) or self._failover["leases"][0]["reason"]
+            raise SipherdError(f"maintenance is off, but no node serves: {reasons}")
+        wait_for(self._has_settled, _SETTLING_TIMEOUT_S)
+        if self.holder == self._own_id:
+            role = "serves"
+        else:
+            role = "is the standby, and ready to take over" if self._failover["ready"] else "is the standby"
+        warnings = tuple(f"not ready for a failover: {text}" for text in self._failover["problems"])
+        return Outcome(has_changed, f"Node {self._own_id} {role}.", warnings)
+
+    def _is_any_node_serving(self) -> bool:
+        members = self._read_status()["members"]
+        return any(member["node_id"] == self.holder and member["has_virtual_ip"] for member in members)
+
+    def _has_settled(self) -> bool:
+        """Return True if the remaining problems are none that the end of maintenance would solve."""
+        self._read_status()
+        return not any(
+            problem.kind in _PASSING_PROBLEMS
+            or (problem.node == self._own_id and problem.kind != ProblemKind.DIFFERENCE)
+            for problem in list_problems(self._failover)
+        )

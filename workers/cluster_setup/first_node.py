@@ -14,13 +14,16 @@ from urllib.parse import urlsplit
 import zmq
 
 from proxy.errors import SipherdError
+from workers.cluster_admin.node_files import NodeFiles
 from workers.cluster_setup.host_files import NODE_ID_FILE, changing_files
+from workers.cluster_setup.joining import find_own_id, set_up_host
 from workers.cluster_setup.toml_edit import set_setting
-from workers.settings.cluster import CLUSTER_PORT
+from workers.settings.cluster import CLUSTER_PORT, parse_cluster_url
 from workers.settings.file import load_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.secret_values import FILE_PREFIX, NeededSecrets
 from workers.settings.sections import Config
-from workers.settings.toml_file import read_config_text
+from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.system.kernel_addresses import is_assigned_address
 from workers.system.systemd_units import SystemdUnits
@@ -42,7 +45,8 @@ def init_cluster(
     text, directory, own_ip = read_config_text(path), config.path.parent, nodes[config.node.id].host
     changes = [*_move_listeners(config, virtual_ip), *_list_cluster_settings(config, nodes, virtual_ip)]
     changes += [("cluster", "witness", json.dumps(witness, ensure_ascii=False))] * bool(witness)
-    with changing_files(config.node.runtime_dir) as files:
+    copies = NodeFiles(directory, config.node.runtime_dir)
+    with changing_files(config.node.runtime_dir, copies.create_copy_directory) as files:
         if config.node.secret in (None, *PUBLIC_EXAMPLE_SECRETS):
             files.write(directory / _SECRET_FILE, f"{secrets.token_hex(32)}\n".encode())
             changes.append(("node", "secret", f'"file:{_SECRET_FILE}"'))
@@ -58,6 +62,41 @@ def init_cluster(
         *_find_node_specific_lines(path, text, own_ip),
         f"This is node {config.node.id}. Restart sipherd, and start sipherd-health and keepalived.",
         f"On each other node, run: ssh {own_ip} sipherd cluster export | sipherd cluster join",
+    ]
+
+
+def complete_first_node(path: Path, node_id: int | None, keepalived_file: Path) -> list[str]:
+    """Write the files that a configuration for all nodes names, such as the keys; return the lines to print."""
+    path = path.absolute()
+    settings = parse_config_toml(path, read_config_text(path))
+    node = settings.get("node", {})
+    cluster = settings.get("cluster", {})
+    if node.get("id") != f"{FILE_PREFIX}{NODE_ID_FILE}":
+        raise SipherdError(
+            "give --virtual-ip and the nodes' addresses, or write a configuration for all nodes, "
+            f'with [node] id = "{FILE_PREFIX}{NODE_ID_FILE}": see docs/cluster.md'
+        )
+    try:
+        hosts = {int(number): parse_cluster_url(url).host for number, url in cluster.get("peers", {}).items()}
+    except (ValueError, AttributeError):
+        raise SipherdError('[cluster] peers is invalid: write { 1 = "tcp://192.0.2.10:5555", 2 = … }') from None
+    node_id = find_own_id(hosts, node_id)
+    new_files = {}
+    if str(node.get("secret")).startswith(FILE_PREFIX):
+        new_files[node["secret"].removeprefix(FILE_PREFIX)] = f"{secrets.token_hex(32)}\n".encode()
+    if isinstance(cluster.get("key_file"), str):
+        new_files[cluster["key_file"]] = zmq.curve_keypair()[1] + b"\n"
+    copies = NodeFiles(path.parent, runtime_dir(path))
+    with changing_files(runtime_dir(path), copies.create_copy_directory) as files:
+        files.write(path.parent / NODE_ID_FILE, b"%d\n" % node_id)
+        for name, content in new_files.items():
+            if not (path.parent / name).exists():
+                files.write(path.parent / name, content)
+        set_up_host(files, load_config(path, NeededSecrets.DATABASES), keepalived_file)
+    command = f"ssh {hosts.get(node_id, 'THIS-NODE')} sipherd cluster export | sipherd cluster join"
+    return [
+        *files.messages,
+        f"This is node {node_id}. On each other node, run: {command}" + ("" if hosts else " --node ID"),
     ]
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import pwd
+import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from ipaddress import ip_address
@@ -15,7 +16,7 @@ from typing import Final
 from proxy.errors import SipherdError
 from workers.settings.sandbox import Sandbox
 from workers.settings.sections import Config
-from workers.system.durable_files import create_staging_file, install_durably, sync_new_entry
+from workers.system.durable_files import STAGING_SUFFIX, create_staging_file, install_durably, sync_new_entry
 from workers.system.kernel_addresses import read_local_addresses
 from workers.system.pair_services import KEEPALIVED_UNIT, RESTART_DROP_IN_BY_UNIT, RTPENGINE_UNIT, find_shipped_file
 from workers.system.systemd_units import UNIT_DIRECTORY, SystemdUnits
@@ -25,14 +26,21 @@ _KEEPALIVED_MARKER: Final = b"sipherd_health"
 
 
 class HostFiles:
-    """A set of file changes that can be undone."""
+    """A set of file changes that can be undone.
 
-    def __init__(self, undo: ExitStack, owner: tuple[int, int]) -> None:
+    A replaced file is kept as NAME.old or, with `create_copy_directory`, in the directory that this returns.
+    """
+
+    def __init__(
+        self, undo: ExitStack, owner: tuple[int, int], create_copy_directory: Callable[[], Path] | None
+    ) -> None:
+        self._create_copy_directory = create_copy_directory
+        self.formers_to_remove: list[Path] = []
         self.messages: list[str] = []
         self._undo, self._owner = undo, owner
 
     def write(self, path: Path, content: bytes, mode: int = 0o640) -> None:
-        """Write a file that the server may read, and by default other users may not. Keep the former one as NAME.old.
+        """Write a file that the server may read, and by default other users may not.
 
         A power failure leaves either the former file or the new one.
         """
@@ -44,7 +52,11 @@ class HostFiles:
                 directory.mkdir()
                 directory.chmod(0o755)
                 sync_new_entry(directory)
-        staged, former = create_staging_file(path), Path(f"{path}.old")
+        staged = create_staging_file(path)
+        former = path.with_name(
+            f".{path.name}.former{STAGING_SUFFIX}" if self._create_copy_directory else f"{path.name}.old"
+        )
+        kept = former.name
         self._undo.callback(staged.unlink, missing_ok=True)
         staged.write_bytes(content)
         os.chown(staged, -1, self._owner[1])
@@ -52,9 +64,12 @@ class HostFiles:
         if has_former := path.exists():
             former.unlink(missing_ok=True)
             os.link(path, former)
+        if has_former and self._create_copy_directory:
+            kept = str(shutil.copy(path, self._create_copy_directory() / path.name))
+            self.formers_to_remove.append(former)
         install_durably(staged, path)
         self._undo.callback(partial(install_durably, former) if has_former else Path.unlink, path)
-        self.messages.append(f"Wrote {path}" + f"; the former file is {path.name}.old" * has_former + ".")
+        self.messages.append(f"Wrote {path}" + f"; the former file is {kept}" * has_former + ".")
 
     def write_keepalived_config(self, config: Config, path: Path) -> None:
         """Write keepalived's file, if the cluster has one virtual IP and no such file is in use."""
@@ -86,11 +101,14 @@ class HostFiles:
 
 
 @contextmanager
-def changing_files(runtime_dir: Path) -> Iterator[HostFiles]:
+def changing_files(runtime_dir: Path, create_copy_directory: Callable[[], Path] | None = None) -> Iterator[HostFiles]:
     """Yield a `HostFiles`, whose changes an exception undoes."""
     with ExitStack() as undo:
-        yield HostFiles(undo, find_server_owner(runtime_dir))
+        files = HostFiles(undo, find_server_owner(runtime_dir), create_copy_directory)
+        yield files
         undo.pop_all()
+    for former in files.formers_to_remove:
+        former.unlink()
 
 
 def find_server_owner(runtime_dir: Path) -> tuple[int, int]:

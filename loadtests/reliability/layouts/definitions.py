@@ -85,7 +85,7 @@ class Layout:
         service, page = (tomllib.loads(setup.read_code_blocks("toml", name)[0]) for name in ("provider.md", self.page))
         del service["tls"], service["listen"]
         own = {
-            "node": {"id": node, "runtime_dir": str(directory / "var")},
+            "node": {"id": node, "secret": service["node"]["secret"], "runtime_dir": str(directory / "var")},
             "listen": {"udp": [f"{self.sip_ip_of(node)}:5060"]},
             "dialog": {"profiles": service["dialog"]["profiles"], "cdr_file": str(directory / setup.CDR_FILE)},
             "storage": {"urls": [database_url]},
@@ -100,6 +100,8 @@ class Layout:
 
     def _adapt_cluster(self, node: int, cluster: Settings) -> None:
         urls = {peer: f"tcp://{self.node_ips[peer - 1]}:5555" for peer in self.nodes}
+        cluster.pop("shared_key", None)
+        cluster["peer_keys"] = {}  # each node gets a key of its own
         cluster["bind"], cluster["provisioned"] = urls.pop(node), not self.has_shared_database
         cluster["peers"] = {peer: url for peer, url in urls.items() if self.sip_ip_of(peer) == self.sip_ip_of(node)}
         for further in cluster.get("further", ()):

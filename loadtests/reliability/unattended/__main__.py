@@ -10,7 +10,8 @@ what they saw is compared with the CDRs. No gateway may be marked down.
 The run begins with --upgrades package upgrades at random moments, which may cause neither a restart nor a failover.
 With --first, the pair is set up with that package and its manual. The run ends with the standby's removal.
 
-Events: kill-sipherd, kill-keepalived, kill-health and kill-rtpengine (SIGKILL for that service of the active node),
+Everyday tasks: customers, apply (edits on both nodes, a merge, a renewal and an undo), apply-restart and maintenance.
+Faults: kill-sipherd, kill-keepalived, kill-health and kill-rtpengine (SIGKILL for that service of the active node),
 kill-standby (for all of the standby's), stall-rtpengine (three seconds), stop-rtpengine, reboot, power-cut,
 late-interface, forgotten-service (a boot without sipherd-health), upgrade-power-cut, restore (on a new machine), and
 recipes (journal, sandbox, recording and fail2ban). A call may fail only while its node has no relay, or if it

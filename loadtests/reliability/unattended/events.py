@@ -17,6 +17,7 @@ from loadtests.phones.wire import SAMPLE_AUDIO_SDP
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 from loadtests.reliability.unattended.manual import Package, find_code_block
 from loadtests.reliability.unattended.pair import SERVICES, MachinePair, run_ctl
+from loadtests.reliability.unattended.tasks import EverydayTasks
 
 _MOVE_S: Final = 5.0  # as in the ledger test: until calls have moved to another relay, with one retry after glare
 _HANDOVER_S: Final = 12.0  # four missed pings, the delay of rule R26, and the move
@@ -42,7 +43,12 @@ class PairEvents:
 
     def __init__(self, pair: MachinePair, package: Package, seed: int) -> None:
         self._pair, self._package, self._random = pair, package, random.Random(seed)
+        tasks = EverydayTasks(pair)
         self.by_name: dict[str, Callable[[], None]] = {
+            "customers": tasks.manage_customers,
+            "apply": tasks.change_files,
+            "apply-restart": tasks.apply_with_restart,
+            "maintenance": tasks.maintain_a_node,
             "kill-sipherd": partial(self.kill_and_fail_over, "sipherd"),
             "kill-keepalived": partial(self.kill_and_fail_over, "keepalived"),
             "kill-health": self.kill_health,

@@ -14,7 +14,7 @@ NODES = ["192.0.2.251", "127.0.0.1"]
 
 
 def read_files(directory):
-    return {file.name: file.read_bytes() for file in directory.iterdir()}
+    return {file.name: file.read_bytes() for file in directory.iterdir() if file.is_file()}
 
 
 @pytest.fixture
@@ -32,12 +32,14 @@ def test_both_nodes_get_the_same_files_but_for_their_id(first, tmp_path, encodin
     second, export = tmp_path / "b/sipherd.toml", export_config(first)[0].encode()
     join_cluster(second, export, 1, tmp_path / "vrrp-b")
     differences = read_files(first.parent).items() ^ read_files(second.parent).items()
-    assert {name for name, _ in differences} == {"node.id", "sipherd.toml.old"}
+    assert {name for name, _ in differences} == {"node.id"}
     assert [load_config(path).node.id for path in (first, second)] == [2, 1]
     assert str(load_config(second).listen.udp[0]) == "127.0.0.100:5070"
     assert second.read_text().startswith("# Zürich")
     assert "127.0.0.100/8 dev lo" in (tmp_path / "vrrp-b").read_text()
-    assert not any(file.stat().st_mode & 0o007 for file in second.parent.iterdir())
+    for name in read_files(first.parent):
+        assert (second.parent / name).stat().st_mode == (first.parent / name).stat().st_mode
+    assert not any((second.parent / name).stat().st_mode & 0o007 for name in ("", "cluster.key", "node.secret"))
     assert len(join_cluster(second, export, 1, tmp_path / "vrrp-b")) == 1, "a second join writes nothing"
 
 

@@ -1,75 +1,39 @@
-"""`sipherd cluster apply` with simulated nodes, which fail or are interrupted at every step."""
+"""`sipherd cluster apply`: the order of its steps, its refusals, `--undo`, and failures at every step."""
 
 from __future__ import annotations
 
-import re
+import base64
+import json
+from contextlib import closing
 from itertools import count
-from pathlib import Path
 
 import pytest
 
 from proxy.errors import SipherdError
-from workers.cluster_admin.apply import ApplyOptions, ApplyRun, Node, apply_to_cluster
-from workers.cluster_admin.file_sets import describe_difference, select_needed
-from workers.cluster_admin.messages import ApplyRecord, Request, Response
+from tests.support.sizes import sized
+from tests.support.workers.apply_cluster import SimulatedCluster
+from workers.cluster_admin import agent, node_files
+from workers.cluster_admin.history import list_versions
+from workers.cluster_admin.messages import Request
 
-OLD = {"routing.py": b"old\n", "sipherd.toml": b"capacity = 1\n"}
-NEW = {**OLD, "routing.py": b"new\n", "tls.crt": b"certificate"}
-NEEDS_RESTART = {**NEW, "sipherd.toml": b"capacity = 2\n"}
-
-
-class SimulatedNode:
-    def __init__(self, cluster, number):
-        self.cluster, self.number, self.rejects_reloads = cluster, number, False
-        self.files, self.running, self.record = dict(OLD), dict(OLD), ApplyRecord()
-
-    def run_step(self, request):
-        if self.number in self.cluster.unreachable or self.cluster.before_step():
-            return Response(errors=["failed"])
-        self.cluster.steps.append((request.step, self.number))
-        needs_restart = (request.files or self.files)["sipherd.toml"] != self.running["sipherd.toml"]
-        match request.step:
-            case "describe":
-                is_active = self.cluster.holder == self.number
-                return Response(is_running=True, is_active=is_active, files=dict(self.files), record=self.record)
-            case "check":
-                return Response(restart_settings=["capacity"] * needs_restart, can_restart=True)
-            case "begin":
-                self.record = request.record
-            case "install":
-                self.files |= request.files
-            case "reload" if needs_restart or self.rejects_reloads:
-                return Response(errors=["rejected"], is_rejected=True)
-            case _:
-                assert request.step == "reload" or self.cluster.holder != self.number, "the active node is restarted"
-                self.running = dict(self.files)
-        return Response()
+LAYOUTS = [(2, 2), (1, 2), (2, 3)][: sized(1, full=3)]
+each_layout = pytest.mark.parametrize(("holder", "size"), LAYOUTS)
+each_change = pytest.mark.parametrize("needs_restart", [False, True], ids=["reload", "restart"])
 
 
-class SimulatedCluster:
-    has_virtual_ip = True
+def change(node, value, slot="FIRST"):
+    """Edit the policy, and return the node's files."""
+    text = (node.directory / "routing.py").read_text()
+    node.edit("routing.py", text[text.index(slot) :].partition("\n")[0], f"{slot} = {value}")
+    return node.read_files()
 
-    def __init__(self, holder=1, size=2):
-        self.nodes = {number: SimulatedNode(self, number) for number in range(1, size + 1)}
-        self.holder, self.unreachable, self.steps, self.lines = holder, set(), [], []
-        self.before_step = lambda: False
 
-    def require_successor(self, leaving):
-        pass
-
-    def switch_over(self, timeout_s):
-        self.holder = self.holder % len(self.nodes) + 1
-        return "switched"
-
-    def apply(self, at=1, edit=None, **options):
-        self.nodes[at].files |= edit or {}
-        nodes = [Node(number, self.nodes[number]) for number in sorted(self.nodes, key=lambda number: number != at)]
-        ApplyRun(ApplyOptions(Path(), **options), nodes, lambda: self, self.lines.append).run(
-            dict(self.nodes[at].files), "cluster.key"
-        )
-
-    def runs(self, files):
-        return all(files.items() <= node.running.items() for node in self.nodes.values())
+def make_edit(cluster, needs_restart):
+    node = cluster.nodes[1]
+    node.write("tls.crt", "certificate")
+    if needs_restart:
+        node.edit("sipherd.toml", "capacity = 1000", "capacity = 2000")
+    return change(node, 1)
 
 
 def at_step(position, action):
@@ -77,150 +41,214 @@ def at_step(position, action):
     return lambda: next(steps) == position and action()
 
 
-def interrupt():
+def interrupt(*_):
     raise KeyboardInterrupt
 
 
-each_layout = pytest.mark.parametrize(("holder", "size"), [(1, 2), (2, 2), (2, 3)])
-each_change = pytest.mark.parametrize("new", [NEW, NEEDS_RESTART], ids=["reload", "restart"])
-
-
-@each_layout
-def test_all_nodes_check_first_and_the_active_one_reloads_last(holder, size):
-    cluster = SimulatedCluster(holder, size)
-    cluster.apply(edit=NEW)
+@pytest.mark.parametrize(("holder", "size"), [(1, 2), (2, 2), (2, 3)])
+def test_all_nodes_check_first_and_the_active_one_reloads_last(tmp_path, holder, size):
+    cluster = SimulatedCluster(tmp_path, holder, size)
+    new = make_edit(cluster, False)
+    cluster.apply()
     names = [name for name, _ in cluster.steps]
-    assert (names[: names.index("install")].count("check"), cluster.steps[-1]) == (size, ("reload", holder))
-    assert cluster.runs(NEW)
+    assert names[: names.index("install")].count("check") == size
+    assert [number for name, number in cluster.steps if name == "reload"][-1] == holder
+    assert cluster.runs(new)
 
 
 @each_layout
 @each_change
 @pytest.mark.parametrize("undo", [False, True])
-def test_second_run_finishes_one_that_was_interrupted_at_any_step(holder, size, new, undo):
-    for position in count():
-        cluster = SimulatedCluster(holder, size)
+def test_second_run_finishes_one_that_was_interrupted_at_any_step(tmp_path, holder, size, needs_restart, undo):
+    for position in count(0, 2):
+        cluster = SimulatedCluster(tmp_path / str(position), holder, size)
+        old = change(cluster.nodes[1], 7)
+        cluster.apply()
+        new = make_edit(cluster, needs_restart)
         if undo:
-            cluster.apply(edit=new, restart=True)
-        cluster.before_step = at_step(position, interrupt)
+            cluster.apply(restart=True)
+        cluster.on_step = at_step(position, interrupt)
         try:
-            cluster.apply(edit={} if undo else new, restart=True, undo=undo)
+            cluster.apply(restart=True, undo=undo)
             break
         except KeyboardInterrupt:
             cluster.apply(restart=True, undo=undo)
-        assert cluster.runs(OLD if undo else new)
-        cluster.apply(at=2, restart=True, undo=True)
-        assert cluster.runs(OLD)
-    assert position > 5 * size
+        assert cluster.runs(old if undo else new)
+    assert position > 10 * size
 
 
 @each_layout
 @each_change
-def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(holder, size, new):
+def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, holder, size, needs_restart):
     for position in count():
-        cluster = SimulatedCluster(holder, size)
-        cluster.before_step = at_step(position, lambda: True)
+        cluster = SimulatedCluster(tmp_path / str(position), holder, size)
+        old, new = cluster.nodes[1].read_files(), make_edit(cluster, needs_restart)
+        cluster.on_step = at_step(position, lambda: True)
         try:
-            cluster.apply(edit=new, restart=True)
+            cluster.apply(restart=True)
             break
         except SipherdError as error:
             message = str(error)
         assert "Nothing has changed" in message or "All nodes run the previous version" in message
-        assert cluster.runs(OLD)
-        assert (cluster.nodes[1].files, OLD.items() <= cluster.nodes[2].files.items()) == (new, True)
+        assert all(node.running == old for node in cluster.nodes.values())
+        assert (cluster.nodes[1].read_files(), cluster.nodes[2].read_files()) == (new, old)
         cluster.apply(restart=True)
         assert cluster.runs(new)
-    assert position > 5 * size
+    assert cluster.runs(new)
+    assert position > 10 * size
 
 
-@each_layout
-@pytest.mark.parametrize("number", [1, 2])
-def test_node_that_rejects_every_reload_counts_as_restored(holder, size, number):
-    cluster = SimulatedCluster(holder, size)
-    cluster.nodes[number].rejects_reloads = True
-    with pytest.raises(SipherdError, match="All nodes run the previous version"):
-        cluster.apply(edit=NEW)
-    assert (cluster.runs(OLD), cluster.nodes[1].files) == (True, NEW)
-
-
-@each_layout
-def test_failed_run_without_a_difference_does_not_undo_an_earlier_one(holder, size):
-    cluster = SimulatedCluster(holder, size)
-    cluster.apply(edit=NEW)
-    cluster.nodes[holder].rejects_reloads = True
-    with pytest.raises(SipherdError, match="No file has changed"):
-        cluster.apply()
-    assert cluster.runs(NEW)
+def test_run_without_a_change_leaves_the_workers_alone(cluster):
+    change(cluster.nodes[1], 1)
+    assert cluster.apply()["changed"]
+    cluster.steps.clear()
+    assert not cluster.apply(at=2)["changed"]
+    assert {name for name, _ in cluster.steps} == {"lock", "describe"}
 
 
 @pytest.mark.parametrize(
-    ("options", "message"),
+    ("name", "old", "new", "options", "message"),
     [
-        ({"edit": NEEDS_RESTART}, "needs a restart for capacity"),
-        ({"undo": True}, "no previous version"),
-        ({"edit": {"cluster.key": b"new"}}, "different keys"),
+        ("sipherd.toml", "1000", "2000", {}, "needs a restart for capacity"),
+        ("cluster.key", "old", "new", {}, "different keys"),
+        ("routing.py", "FIRST", "THIRD", {"undo": True}, "an edit that is in no version"),
+        ("routing.py", "FIRST", "FIRST", {"to_version": 9}, "no version 9"),
     ],
 )
-def test_refusal_changes_nothing(options, message):
-    cluster = SimulatedCluster()
+def test_refusal_changes_nothing(cluster, name, old, new, options, message):
+    cluster.nodes[1].write("cluster.key", "old")
+    cluster.apply()
+    cluster.nodes[1].edit(name, old, new)
+    cluster.steps.clear()
     with pytest.raises(SipherdError, match=message):
         cluster.apply(**options)
-    cluster.apply(edit=NEEDS_RESTART, restart=True, dry_run=True, force=True)
-    assert {name for name, _ in cluster.steps} <= {"describe", "check"}
+    cluster.apply(restart=True, dry_run=True, force=True)
+    assert {name for name, _ in cluster.steps} <= {"lock", "describe", "fetch", "check"}
 
 
-def test_node_that_was_skipped_cannot_revert_the_others_by_mistake():
-    cluster = SimulatedCluster()
-    cluster.unreachable = {2}
-    with pytest.raises(SipherdError, match="--skip-unreachable"):
-        cluster.apply(edit=NEW)
-    assert cluster.runs(OLD)
-    cluster.apply(skip_unreachable=True)
-    cluster.unreachable = set()
+def test_peers_edit_is_shown_and_can_be_merged(cluster):
+    change(cluster.nodes[1], 1), change(cluster.nodes[2], 2, "SECOND")
+    with pytest.raises(SipherdError, match=r"(?s)node 2 has an edit since version 1.*\+SECOND = 2.*--merge.*--force"):
+        cluster.apply(show_policy=True)
+    cluster.apply(merge=True)
+    assert cluster.runs(change(cluster.nodes[1], 2, "SECOND"))
+    assert "FIRST = 1" in cluster.nodes[2].running["routing.py"][0]
+
+
+def test_edits_of_one_line_cannot_be_merged_and_force_keeps_a_copy(cluster, tmp_path):
+    ours, theirs = change(cluster.nodes[1], 1), change(cluster.nodes[2], 2)
+    with pytest.raises(SipherdError, match="cannot combine"):
+        cluster.apply(merge=True)
+    assert "has a copy" in str(cluster.apply(force=True)["warnings"])
+    assert cluster.runs(ours)
+    assert [x.read_text() for x in tmp_path.glob("2/var-versions/replaced/*/*")] == [theirs["routing.py"][0]]
+
+
+def test_edit_during_a_run_is_not_overwritten(cluster):
+    change(cluster.nodes[1], 1)
+    cluster.on_step = lambda: cluster.steps[-1:] == [("check", 2)] and not change(cluster.nodes[2], 2)
+    with pytest.raises(SipherdError, match="changed while this command was running"):
+        cluster.apply()
+    assert "FIRST = 2" in cluster.nodes[2].read_files()["routing.py"][0]
+
+
+def test_second_run_waits_for_the_lock_and_names_its_holder(cluster, monkeypatch):
+    monkeypatch.setattr(agent, "LOCK_TIMEOUT_S", 0)
+    with closing(agent.NodeAgent(cluster.nodes[2].config)) as other:
+        other.run_step(Request(step="lock", operator="anna", origin=2))
+        with pytest.raises(SipherdError, match=r"locked by .* anna on node 2"):
+            cluster.apply(skip_unreachable=True, force=True)
+    cluster.apply()
+
+
+def test_each_undo_goes_back_one_version_also_after_a_skipped_node(cluster):
+    one, two = cluster.nodes.values()
+    states = [one.read_files()]
+    for value in (1, 2, 3):
+        two.is_down = value > 1
+        states.append(change(one, value))
+        cluster.apply(skip_unreachable=True)
+    two.is_down = False
+    for options in ({}, {"undo": True}):
+        with pytest.raises(SipherdError, match="this node has missed"):
+            cluster.apply(at=2, **options)
+    for at, state in ((1, states[2]), (2, states[1]), (1, states[0])):
+        cluster.apply(at, undo=True)
+        assert cluster.runs(state)
+    with pytest.raises(SipherdError, match="no single previous version"):
+        cluster.apply(undo=True)
+    assert [cluster.apply(to_version=4)["changed"] for _ in range(2)] == [True, False]
+    assert cluster.runs(states[3])
+    assert list_versions(two.config)["versions"][-1]["change"] == "back to version 4"
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_undo_after_a_deployment_tool_has_copied_to_all_nodes(cluster, is_applied):
+    first = change(cluster.nodes[1], 1)
+    cluster.apply()
+    for node in cluster.nodes.values():
+        change(node, 2)
+        node.reload()
+    assert not is_applied or cluster.apply()["changed"]
+    cluster.apply(undo=True)
+    assert cluster.runs(first)
+
+
+def test_node_without_versions_gets_the_files_only_if_its_own_are_known(cluster):
+    one, two = cluster.nodes.values()
+    two.forget_versions()
+    new = change(one, 1)
+    cluster.apply()
+    assert cluster.runs(new)
+    two.forget_versions()
+    change(two, 2)
+    with pytest.raises(SipherdError, match="no version in common"):
+        cluster.apply()
+
+
+def test_edit_after_a_crash_is_not_taken_for_the_half_written_version(cluster, monkeypatch):
+    change(cluster.nodes[1], 1)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(node_files, "write_entry", interrupt)
+        cluster.apply()
+    change(cluster.nodes[2], 2, "SECOND")
     with pytest.raises(SipherdError, match="missed a change"):
         cluster.apply(at=2)
+
+
+def test_files_that_version_1_2_kept_leave_the_directory(cluster, tmp_path):
+    one, two = cluster.nodes.values()
+    previous = {"cluster.key": base64.urlsafe_b64encode(b"old key").decode()}
+    two.write(".sipherd-backup-apply.json", json.dumps({"run_id": "1", "previous": previous, "skipped_nodes": []}))
+    two.write("routing.py.old", "old policy")
+    new = change(one, 1)
     cluster.apply()
-    assert cluster.runs(NEW)
-    cluster.apply(at=2, undo=True)
-    assert cluster.runs(OLD)
+    assert cluster.runs(new)
+    assert {x.read_text() for x in tmp_path.glob("2/var-versions/replaced/*/*")} == {"old key", "old policy"}
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        'north = { uri = "sip:a", password = "hunter2", calls = 3 }',
-        "secret='hunter2'",
-        'urls = ["mysql://sipherd:hunter2@db/sipherd"]',
-        'API_KEY = "a\\"hunter2"',
-        '{"token": "hunter2"}',
-    ],
-)
-def test_difference_shows_no_secret(line):
-    new = {"sipherd.toml": f'{line}\nkey = "file:tls.key"'.encode(), "tls.key": b"hunter2"}
-    text = "\n".join(describe_difference({"sipherd.toml": b"", "tls.key": b""}, new))
-    assert ("hunter2" in text, "***" in text, "file:tls.key" in text, "tls.key changes" in text) == (False, *[True] * 3)
+@pytest.mark.parametrize("merges_at", [1, 2])
+def test_node_that_has_missed_an_undo_does_not_bring_the_change_back(cluster, merges_at):
+    old = cluster.nodes[1].read_files()
+    for node in cluster.nodes.values():
+        change(node, 1)
+    cluster.nodes[2].is_down = True
+    cluster.apply(skip_unreachable=True), cluster.apply(skip_unreachable=True, undo=True)
+    cluster.nodes[2].is_down = False
+    with pytest.raises(SipherdError, match="missed a change"):
+        cluster.apply(at=2)
+    cluster.apply(at=merges_at, merge=True)
+    assert cluster.runs(old)
 
 
-def test_previous_version_has_no_files_that_only_the_peer_needs():
-    files = {"sipherd.toml": b'certificate = "2030.crt"', "2030.crt": b"", "notes.txt": b""}
-    assert [*select_needed(files, ["sipherd.toml"])] == ["sipherd.toml", "2030.crt"]
-
-
-def test_binary_files_survive_the_way_to_a_node():
-    request = Request(step="install", files={"music.wav": bytes(range(256))})
-    assert Request.model_validate_json(request.model_dump_json()) == request
-
-
-def test_nodes_of_another_site_keep_their_configuration(tmp_path):
-    config = tmp_path / "sipherd.toml"
-    (tmp_path / "node-id").write_text("1")
-    (tmp_path / "var").mkdir()  # or the check would run as the user of an installed package
-    config.write_text(
-        '[node]\nid = "file:node-id"\nruntime_dir = "var"\nsecret = "the secret of both sites, 32 bytes"\n'
-        '[cluster]\nbind = "tcp://127.0.0.1"\ninsecure = true\npeers = { 2 = "tcp://127.0.0.2" }\n'
-        '[[cluster.further]]\nid = 3\ncontents = ["location"]\n'
-        'peers = { 2 = "tcp://127.0.0.2", 3 = "tcp://127.0.1.1", 4 = "tcp://127.0.1.2" }\n'
+def test_key_that_is_no_longer_shared_stays_on_all_nodes(cluster):
+    one, two = cluster.nodes.values()
+    one.write("cluster.key", "a" * 40, 0o600)
+    cluster.apply()
+    one.edit(
+        "sipherd.toml",
+        "insecure = true",
+        f'key_file = "cluster.key"\npeer_keys = {{ 2 = "{"b" * 40}", 3 = "{"c" * 40}" }}',
     )
-    lines = []
-    apply_to_cluster(ApplyOptions(config, dry_run=True, skip_unreachable=True, ssh="false"), lines.append)
-    assert re.findall(r"Skipping node (\d)", "".join(lines)) == ["2"]
+    cluster.apply()
+    assert "cluster.key" in one.read_files().keys() & two.read_files().keys()

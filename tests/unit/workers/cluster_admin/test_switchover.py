@@ -53,7 +53,7 @@ def server(monkeypatch):
 @pytest.mark.parametrize("problems", [[], [("impaired", 1, "no media relay responds")]])
 def test_switchover_waits_for_the_address_and_may_leave_a_faulty_node(server, problems):
     server.problems = problems
-    assert ServiceMover(Path()).switch_over() == "Node 2 serves now, in place of node 1."
+    assert ServiceMover(Path()).switch_over().text == "Node 2 serves now, in place of node 1."
     assert server.address_holder == 2
 
 
@@ -78,7 +78,7 @@ def test_maintenance_does_not_begin_if_the_address_stays(server):
 @pytest.mark.parametrize(("calls", "text"), [(0, "is empty"), (2, "2 calls are still on")])
 def test_maintenance_empties_the_relay_that_the_peer_uses_too(server, calls, text):
     server.calls_on_relay, relay = calls, "udp:192.0.2.1:2223"
-    assert text in ServiceMover(Path()).begin_maintenance()[1]
+    assert text in str(ServiceMover(Path()).begin_maintenance())
     ServiceMover(Path()).end_maintenance()
     assert server.commands[1:] == [
         ("cluster_maintenance", 1),
@@ -86,3 +86,28 @@ def test_maintenance_empties_the_relay_that_the_peer_uses_too(server, calls, tex
         ("cluster_maintenance", 0),
         ("rtpengine_enable", relay, "1"),
     ]
+
+
+def test_switchover_to_a_node_can_be_repeated(server):
+    assert [ServiceMover(Path()).switch_over(2).has_changed for _ in range(2)] == [True, False]
+    assert server.commands == [("cluster_hand_over",)]
+    with pytest.raises(SipherdError, match="there is no node 3"):
+        ServiceMover(Path()).switch_over(3)
+
+
+def test_only_the_named_kind_of_problem_is_ignored(server):
+    server.problems = [("service", 2, "a unit is disabled"), ("difference", 2, "the policy differs")]
+    with pytest.raises(SipherdError, match=r"add --ignore difference$"):
+        ServiceMover(Path(), ["service"]).switch_over()
+    assert ServiceMover(Path(), ["service", "difference"]).switch_over().has_changed
+
+
+def test_end_of_maintenance_succeeds_without_the_peer_but_not_without_service(server):
+    server.problems = [("unreachable", 2, "node 2 is down")]
+    assert ServiceMover(Path()).end_maintenance()[1:] == (
+        "Node 1 serves.",
+        ("not ready for a failover: node 2 is down",),
+    )
+    server.holder = 0
+    with pytest.raises(SipherdError, match="maintenance is off, but no node serves"):
+        ServiceMover(Path()).end_maintenance()

@@ -1,0 +1,51 @@
+"""`sipherd cluster versions`."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from workers.cluster_admin.file_sets import list_shared_files
+from workers.cluster_admin.node_files import NodeFiles
+from workers.cluster_admin.versions import list_changed
+from workers.settings.file import load_config
+from workers.settings.secret_values import NeededSecrets
+from workers.system.login_names import find_operator_name
+
+_MAX_LISTED_FILES: Final = 4
+
+
+def store_first_version(path: Path) -> None:
+    """Store a cluster node's present files, unless it has a version, so that later edits can be recognised."""
+    config = load_config(path, NeededSecrets.NONE)
+    files = NodeFiles(config.path.parent, config.node.runtime_dir)
+    if not config.cluster.is_clustering_enabled:
+        return
+    with files.locked("`sipherd cluster versions --init`"):
+        if not files.state.log:
+            files.record_version(list_shared_files(config), config.node.id, find_operator_name())
+
+
+def list_versions(path: Path) -> dict[str, Any]:
+    """Return this node's versions, the oldest first, and the files that differ from the last one."""
+    config = load_config(path, NeededSecrets.NONE)
+    files = NodeFiles(config.path.parent, config.node.runtime_dir)
+    files.state = files.read_state()
+    log = files.state.log
+    rows = []
+    for earlier, version in zip([None, *log], log, strict=False):
+        names = list_changed(earlier.files, version.files) if earlier else ["all"]
+        if len(names) > _MAX_LISTED_FILES:
+            names[_MAX_LISTED_FILES:] = [f"and {len(names) - _MAX_LISTED_FILES} more"]
+        rows.append(
+            {
+                "version": version.number,
+                "time": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(version.time)),
+                "node": version.node,
+                "operator": version.operator,
+                "change": f"back to version {version.restores}" if version.restores else ", ".join(names),
+            }
+        )
+    edited = list_changed(log[-1].files, files.take_snapshot(list_shared_files(config)).files) if log else []
+    return {"versions": rows, "edited": edited}

@@ -1,0 +1,339 @@
+"""Decides which version `sipherd cluster apply` installs, and refuses one that would lose a change.
+
+A peer's change is the difference between its files and the last version that it has in common with this node.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Protocol
+
+from proxy.errors import SipherdError
+from workers.cluster_admin.differences import DifferenceWriter
+from workers.cluster_admin.file_sets import IGNORE_FILE, is_ignored
+from workers.cluster_admin.merging import list_lost_changes, merge_files, merge_lines
+from workers.cluster_admin.messages import NodeDescription
+from workers.cluster_admin.node_files import Change
+from workers.cluster_admin.versions import MAX_VERSIONS, FileSet, Version, list_changed
+
+
+@dataclass(frozen=True)
+class ApplyOptions:
+    """The arguments of the command."""
+
+    config: Path
+    undo: bool = False
+    to_version: int | None = None
+    merge: bool = False
+    force: bool = False
+    dry_run: bool = False
+    show_policy: bool = False
+    restart: bool = False
+    ignore: Iterable[str] = ()
+    skip_unreachable: bool = False
+    peers: Iterable[tuple[int, str]] = ()
+    ssh: str = "ssh"
+    sudo: bool = False
+
+
+@dataclass(frozen=True)
+class SharingRules:
+    """What this node's configuration says about the shared files."""
+
+    ignore_patterns: Iterable[str] = ()
+    key_name: str = ""  # that of the cluster's key
+
+
+class ContentSource(Protocol):
+    """The contents of all nodes' files and versions."""
+
+    def read(self, digest: str) -> bytes:
+        """Return the content that has a digest."""
+
+    def add(self, content: bytes) -> str:
+        """Store a new content, and return its digest."""
+
+
+class Planner:
+    """Plans one run. The first of `nodes` is this one; `new_version` creates a version that follows a log."""
+
+    def __init__(
+        self,
+        options: ApplyOptions,
+        rules: SharingRules,
+        nodes: dict[int, NodeDescription],
+        contents: ContentSource,
+        new_version: Callable[[list[Version], FileSet], Version],
+    ) -> None:
+        self._options = options
+        self._rules = rules
+        self._nodes = nodes
+        self._contents = contents
+        self._new_version = new_version
+        self._own_id, self._own = next(iter(nodes.items()))
+        # The peer with the newest version comes first, because that version may supersede those of the others.
+        self._peers = dict(sorted(list(nodes.items())[1:], key=lambda item: -_last_number(item[1].log)))
+        self._writer = DifferenceWriter(contents.read, options.config.name, options.show_policy)
+        # A version removes the files that an earlier one had, but none that still exists here without being shared.
+        versioned = {name for node in nodes.values() for version in node.log for name in version.files}
+        unshared = self._own.files.keys() - self._own.shared
+        self._removable = {name for name in versioned - unshared if not os.path.isabs(name)}
+
+    def plan(self, has_skipped_nodes: bool) -> dict[int, Change]:
+        """Return the change for each node. Raise SipherdError with all reasons why the command must not go on."""
+        own_files = self._read_shared_files(self._own)
+        if self._options.undo or self._options.to_version is not None:
+            log, objections = self._plan_return(own_files, has_skipped_nodes)
+        else:
+            log, objections = self._plan_update(own_files)
+        changes = {number: self._build_change(node, log[-MAX_VERSIONS:]) for number, node in self._nodes.items()}
+        for number, change in changes.items():
+            objections += self._find_hazards(number, change)
+        if objections and not self._options.force:
+            raise SipherdError("\n".join(objections))
+        return changes
+
+    def _select_shared(self, files: FileSet) -> FileSet:
+        return {name: entry for name, entry in files.items() if not is_ignored(name, self._rules.ignore_patterns)}
+
+    def _read_shared_files(self, node: NodeDescription) -> FileSet:
+        names = set(node.shared or node.files)  # an invalid configuration selects none
+        return self._select_shared({name: entry for name, entry in node.files.items() if name in names})
+
+    def _read_last_files(self, node: NodeDescription) -> FileSet:
+        return self._select_shared(node.log[-1].files) if node.log else {}
+
+    def _read_present_files(self, node: NodeDescription, base: FileSet, new: FileSet) -> FileSet:
+        """Return a node's files as far as installing `new` concerns them.
+
+        A file that only this node has stays where it is. Outside the configuration's directory nothing is removed, and
+        a missing file is no change, because `cluster join` does not copy there.
+        """
+        files = {name: entry for name, entry in base.items() if os.path.isabs(name)}
+        for name, entry in self._select_shared(node.files).items():
+            if name in new or name in self._removable:
+                files[name] = entry
+        return files
+
+    # -- this node's files become the new version --------------------------------------------------
+
+    def _plan_update(self, files: FileSet) -> tuple[list[Version], list[str]]:
+        objections = []
+        if self._options.merge:
+            files = self._merge_peers(files)
+        else:
+            for number, peer in self._peers.items():
+                objections += self._object_to_lost_changes(number, peer, files)
+        log, has_diverged = self._join_logs()
+        if not log and (other := next((x for x in self._peers.values() if self._read_shared_files(x) != files), None)):
+            log = [self._new_version([], self._read_present_files(other, {}, files))]  # for `--undo`
+        if has_diverged or not log or self._select_shared(log[-1].files) != files:
+            version = self._new_version(log, files)
+            log = [*log, version.model_copy(update={"previous": ""}) if has_diverged else version]
+        return log, objections
+
+    def _join_logs(self) -> tuple[list[Version], bool]:
+        """Return the versions of all nodes, and whether two nodes have each installed one that the other lacks."""
+        log = self._own.log
+        has_diverged = False
+        for peer in self._peers.values():
+            if not peer.log or _contains(log, peer.log[-1]):
+                continue
+            if not log or _contains(peer.log, log[-1]):
+                log = peer.log
+                continue
+            common_count = max((at + 1 for at, version in enumerate(peer.log) if _contains(log, version)), default=0)
+            if not common_count and _has_same_contents(peer.log[-1].files, log[-1].files):
+                continue  # each node has stored its own first version
+            has_diverged = True
+            for version in peer.log[common_count:]:
+                log = [*log, version.model_copy(update={"number": _last_number(log) + 1})]
+        return log, has_diverged
+
+    def _find_base(self, log: list[Version], peer: NodeDescription) -> tuple[FileSet, Version | None]:
+        """Return the peer's files as they were in the last common version, and that version.
+
+        Without a common version, they are those of the peer's files whose content one of our versions has too.
+        """
+        if common := next((version for version in reversed(peer.log) if _contains(log, version)), None):
+            return self._select_shared(common.files), common
+        versions = [*(version.files for version in log), self._own.files]
+        known = {(name, entry.digest, entry.target) for files in versions for name, entry in files.items()}
+        theirs = self._read_last_files(peer) or self._select_shared(peer.files)
+        return {name: entry for name, entry in theirs.items() if (name, entry.digest, entry.target) in known}, None
+
+    def _object_to_lost_changes(self, number: int, peer: NodeDescription, new: FileSet) -> list[str]:
+        base, common = self._find_base(self._own.log, peer)
+        last = self._read_last_files(peer)
+        theirs = self._read_present_files(peer, base | last, new)
+        lost = list_lost_changes(base, theirs, new)
+        missed = self._list_files_since(peer.log, common)
+        for files in missed:  # the peer may have taken back a change that this node still has
+            lost += list_lost_changes(files, theirs, new)
+        if not lost:
+            return []
+        if common is None:
+            reason = f"node {number} has other files, and no version in common with this node. This would change there:"
+            return [
+                reason,
+                *self._describe(theirs, new, lost),
+                f"To keep the files of node {number}, run the command there. To overwrite them, add --force.",
+            ]
+        if common is peer.log[-1]:
+            reason = f"node {number} has an edit since version {common.number}, which this would overwrite:"
+        else:
+            author = f"{peer.log[-1].operator} has applied version {peer.log[-1].number} on node {peer.log[-1].node}"
+            reason = f"this node has missed a change, which this would revert on node {number}; {author}:"
+        advice = "To keep that change together with this node's, add --merge. To overwrite it, add --force."
+        lines = next(filter(None, (self._describe(files, theirs, lost) for files in (base, *missed))))
+        return [reason, *lines, advice]
+
+    def _list_files_since(self, log: list[Version], start: Version | None) -> list[FileSet]:
+        """Return the files of each version after `start`; without a start, those of the last one."""
+        position = next((at + 1 for at, version in enumerate(log) if start and version.id == start.id), -1)
+        return [self._select_shared(version.files) for version in log[position:]]
+
+    def _describe(self, old: FileSet, new: FileSet, names: list[str]) -> list[str]:
+        old, new = ({name: files[name] for name in names if name in files} for files in (old, new))
+        return [f"  {line}" for line in self._writer.describe(old, new)]
+
+    def _merge_peers(self, files: FileSet) -> FileSet:
+        """Add each peer's versions that this node has missed, and then its edits.
+
+        Versions are replayed one by one, because an undo and the change that it takes back add up to no difference.
+        """
+        known = self._own.log
+        for number, peer in self._peers.items():
+            base, common = self._find_base(known, peer)
+            missed = self._list_files_since(peer.log, common)
+            outside = {name: entry for name, entry in [base, *missed][-1].items() if os.path.isabs(name)}
+            theirs = outside | self._read_shared_files(peer)
+            if missed or common is None:
+                files, conflicts = self._replay([base, *missed, theirs], files)
+            else:
+                files, conflicts = self._replay([base, *self._list_files_since(known, common), files], theirs)
+            if conflicts:
+                reason = f"--merge cannot combine this node's {', '.join(conflicts)} with this change on node {number}:"
+                advice = "Make that change here too, and then use --force in place of --merge."
+                raise SipherdError("\n".join([reason, *self._describe(base, theirs, conflicts), advice]))
+            known = [*known, *(version for version in peer.log if not _contains(known, version))]
+        return files
+
+    def _replay(self, steps: list[FileSet], files: FileSet) -> tuple[FileSet, list[str]]:
+        """Return `files` with the change from each step to the next, and the files of the first conflict."""
+        for old, new in pairwise(steps):
+            files, conflicts = merge_files(old, new, files, self._merge_contents)
+            if conflicts:
+                return files, conflicts
+        return files, []
+
+    def _merge_contents(self, name: str, *digests: str) -> str | None:
+        ours, base, theirs = map(self._contents.read, digests)
+        is_key = any(b"-----BEGIN " in content for content in (ours, theirs))
+        merged = None if is_key else merge_lines(ours, base, theirs)
+        return None if merged is None else self._contents.add(merged)
+
+    # -- an earlier version becomes the new one ----------------------------------------------------
+
+    def _plan_return(self, own_files: FileSet, has_skipped_nodes: bool) -> tuple[list[Version], list[str]]:
+        log = self._own.log
+        if not log:
+            raise SipherdError("this node has no previous version, because it has seen no `sipherd cluster apply`")
+        for number, peer in self._peers.items():
+            if peer.log and not _contains(log, peer.log[-1]) and _contains(peer.log, *log):
+                raise SipherdError(
+                    f"this node has missed version {peer.log[-1].number}: run the command on node {number}, "
+                    "or first run `sipherd cluster apply --merge` here"
+                )
+        last = self._read_last_files(self._own)
+        is_everywhere = all(self._read_shared_files(peer) == own_files for peer in self._peers.values())
+        if self._options.undo and own_files != last and is_everywhere and not has_skipped_nodes:
+            # A deployment tool has copied a version to all nodes, and so that is the one to take back.
+            log = [*log, self._new_version(log, own_files)]
+            return self._append_return(log, log[-2]), []
+        wanted = self._select_earlier_version(log)
+        new = self._select_shared(wanted.files)
+        objections = []
+        for number, node in self._nodes.items():
+            base, _ = self._find_base(log, node)
+            present = self._read_present_files(node, base, new)
+            if lost := list_lost_changes(base, present, new):
+                objections.append(f"node {number} has an edit that is in no version, which this would overwrite:")
+                objections += self._describe(base, present, lost)
+        if objections:
+            objections.append(
+                f"To keep it, apply it first. To discard it and go to version {wanted.number}, add --force."
+            )
+        if objections and wanted is not log[-1]:
+            objections.append(f"To discard only the edit, use --to-version {log[-1].number} --force.")
+        is_in_place = wanted is log[-1] or (self._options.to_version is not None and new == last)
+        return log if is_in_place else self._append_return(log, wanted), objections
+
+    def _select_earlier_version(self, log: list[Version]) -> Version:
+        last = log[-1]
+        if self._options.to_version is not None:
+            wanted = next((version for version in log if version.number == self._options.to_version), None)
+            reason = f"this node has no version {self._options.to_version}"
+        elif last.restores and any(x.is_unfinished and _contains(x.log[-1:], last) for x in self._nodes.values()):
+            return last  # this run completes an interrupted one, instead of going back a second time
+        else:
+            wanted = next((version for version in log if version.id == last.previous), None)
+            reason = f"version {last.number} has no single previous version to return to"
+        if wanted is None:
+            raise SipherdError(f"{reason}: see `sipherd cluster versions`, and name one with --to-version")
+        return wanted
+
+    def _append_return(self, log: list[Version], wanted: Version) -> list[Version]:
+        previous = wanted.previous if self._options.undo else log[-1].id
+        version = self._new_version(log, wanted.files)
+        return [*log, version.model_copy(update={"previous": previous, "restores": wanted.number})]
+
+    # -- each node's part --------------------------------------------------------------------------
+
+    def _build_change(self, node: NodeDescription, log: list[Version]) -> Change:
+        after = self._select_shared(log[-1].files)
+        before = {
+            name: entry
+            for name, entry in self._select_shared(node.files).items()
+            if name in after or name in self._removable
+        }
+        # A directory stays if it has files that only this node has.
+        kept = {str(parent) for name in node.files.keys() - before.keys() for parent in Path(name).parents}
+        before = {name: entry for name, entry in before.items() if name in after or name not in kept}
+        links = self._own.foreign_links if node is not self._own else {}
+        return Change(before=before, after=after, log=log, foreign_links=links, is_unfinished=True)
+
+    def _find_hazards(self, number: int, change: Change) -> Iterable[str]:
+        for name in list_changed(change.before, change.after):
+            old, new = change.before.get(name), change.after.get(name)
+            if old is None or new is None:
+                continue
+            if target := self._nodes[number].foreign_links.get(name):
+                yield (
+                    f"{name} would change on node {number}, where it is a link to {target}. If each node has its own, "
+                    f"list it in {IGNORE_FILE}. To replace the link with a copy, and leave its target, add --force."
+                )
+            if name == self._rules.key_name and old.digest != new.digest:
+                yield (
+                    f"{name} differs on node {number}, and nodes with different keys cannot replicate: "
+                    "add --force, and then restart all nodes."
+                )
+
+
+def _contains(log: list[Version], *versions: Version) -> bool:
+    """Return True if a log has any of the versions."""
+    return any(each.id == version.id for each in log for version in versions)
+
+
+def _last_number(log: list[Version]) -> int:
+    return max((version.number for version in log), default=0)
+
+
+def _has_same_contents(first: FileSet, second: FileSet) -> bool:
+    """Return True if two sets differ at most in their modes and owners."""
+    contents = [{name: (x.digest, x.target) for name, x in files.items()} for files in (first, second)]
+    return contents[0] == contents[1]
