@@ -10,9 +10,8 @@ from typing import Any, Final, Protocol, Self, TypeVar
 from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection, inspect
 
-from proxy.errors import SipherdError
+from proxy.errors import ExitStatus, SipherdError
 from proxy.storage import schema
-from workers.control.client import ServerNotRunning
 from workers.provisioning.commands import CommandSender
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.models import Alias, User, UserId
@@ -29,6 +28,12 @@ _ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup")
 _PUBLIC_NUMBER: Final = re.compile(r"\+\d+|\d{7,}")
 
 ResultT = TypeVar("ResultT")
+
+
+class NotInEffect(SipherdError):
+    """A change is stored, but needs this node's server, which is not running."""
+
+    exit_status = ExitStatus.NOT_RUNNING
 
 
 class Report(Protocol):
@@ -253,12 +258,12 @@ class UserAccount:
         """Raise SipherdError unless the change is in effect on the node that serves, or no node can be serving."""
         response = self._send(self._config, APPLY_PROVISIONING_METHOD, change.model_dump())
         if response is None and self._config.cluster.is_clustering_enabled:
-            raise ServerNotRunning(
+            raise NotInEffect(
                 "the change is stored, but not in effect, because this node's server is not running and so cannot tell "
                 "the others. Run the command on a node whose server runs"
             )
         if response is None and change.to_hang_up:
-            raise ServerNotRunning("the user is suspended, but no call is ended, because the server is not running")
+            raise NotInEffect("the user is suspended, but no call is ended, because the server is not running")
         if response is None:
             return
         if "error" in response:
