@@ -38,7 +38,7 @@ def _freeze(network: Network, node: SimulatedNode, seconds: float) -> Steps:
     node.paused_until, node.is_relay_running = min(node.paused_until, network.scheduler.now), True
 
 
-def _switch_off(**flags: object) -> Inject:
+def switch_off(**flags: object) -> Inject:
     def inject(network: Network, _node: SimulatedNode, seconds: float) -> Steps:
         before = {name: getattr(network, name) for name in flags}
         vars(network).update(flags)
@@ -48,14 +48,14 @@ def _switch_off(**flags: object) -> Inject:
     return inject
 
 
-def _restart_witness(network: Network, _node: SimulatedNode, seconds: float) -> Steps:
+def restart_witness(network: Network, _node: SimulatedNode, seconds: float) -> Steps:
     witness = network.machine.witness
     witness.is_running, witness.keys = False, {}
     yield seconds
     witness.is_running = True
 
 
-def _reboot_switch(network: Network, _node: SimulatedNode, seconds: float) -> Steps:
+def reboot_switch(network: Network, _node: SimulatedNode, seconds: float) -> Steps:
     for node in network.nodes:
         network.set_links(node, 0, 0)
     yield seconds
@@ -73,7 +73,7 @@ class LinkFault(NamedTuple):
     needs_witness: bool = False
 
 
-_NODE_FAULTS: Final = {
+NODE_FAULTS: Final = {
     "unplugged": _degrade(0, 0),
     "deaf": _degrade(1, 0),
     "mute": _degrade(0, 1),
@@ -83,17 +83,17 @@ _NODE_FAULTS: Final = {
     "frozen": _freeze,
 }
 LINK_FAULTS: Final = {
-    **{f"standby-{name}": LinkFault(inject) for name, inject in _NODE_FAULTS.items()},
-    **{f"active-{name}": LinkFault(inject, True, name == "lossy") for name, inject in _NODE_FAULTS.items()},
-    "no-vrrp": LinkFault(_switch_off(is_vrrp_allowed=False)),
-    "no-replication": LinkFault(_switch_off(is_link_up=False)),
-    "firewall": LinkFault(_switch_off(is_vrrp_allowed=False, is_link_up=False)),
-    "router-silent": LinkFault(_switch_off(router_probes=())),
-    "all-voters-silent": LinkFault(_switch_off(router_probes=(), is_link_up=False, is_witness_reachable=False)),
-    "witness-silent": LinkFault(_switch_off(is_witness_reachable=False), needs_witness=True),
-    "witness-restart": LinkFault(_restart_witness, needs_witness=True),
-    "partition": LinkFault(_switch_off(can_nodes_reach_each_other=False), needs_witness=True),
-    "switch-reboot": LinkFault(_reboot_switch, hits_active_node=True, is_outage=True),
+    **{f"standby-{name}": LinkFault(inject) for name, inject in NODE_FAULTS.items()},
+    **{f"active-{name}": LinkFault(inject, True, name == "lossy") for name, inject in NODE_FAULTS.items()},
+    "no-vrrp": LinkFault(switch_off(is_vrrp_allowed=False)),
+    "no-replication": LinkFault(switch_off(is_link_up=False)),
+    "firewall": LinkFault(switch_off(is_vrrp_allowed=False, is_link_up=False)),
+    "router-silent": LinkFault(switch_off(router_probes=())),
+    "all-voters-silent": LinkFault(switch_off(router_probes=(), is_link_up=False, is_witness_reachable=False)),
+    "witness-silent": LinkFault(switch_off(is_witness_reachable=False), needs_witness=True),
+    "witness-restart": LinkFault(restart_witness, needs_witness=True),
+    "partition": LinkFault(switch_off(can_nodes_reach_each_other=False), needs_witness=True),
+    "switch-reboot": LinkFault(reboot_switch, hits_active_node=True, is_outage=True),
 }
 
 
@@ -118,7 +118,7 @@ def run_link_fault(fault: LinkFault, faults: Faults) -> Steps:
     first.is_running = second.is_running = False
     if not fault.hits_active_node and len(network.address_changes) > changes:
         faults.problems.append("the virtual IP has moved")
-    if fault.inject is _reboot_switch and not faults.active.has_address:
+    if fault.inject is reboot_switch and not faults.active.has_address:
         faults.problems.append("the standby has taken over from a working node")
     faults.active, faults.standby = sorted(network.nodes, key=lambda node: not node.has_address)
     if not faults.active.is_acting or faults.standby.has_address or network.routes != [faults.active]:

@@ -7,6 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Final
 
 from loadtests.reliability.ledger.agent import Address, UserAgent, describe_message
@@ -21,6 +22,7 @@ from tests.support.cluster.simulated_node import CLUSTER_LATENCY_S, SimulatedNod
 from tests.support.media.offer_answer import OfferAnswerChecker
 
 LATENCY_S: Final = 0.004
+KEEPALIVE_PHONE: Final = (PHONES_IP, 40_001)  # it ignores the responses
 _PARTY_HOSTS: Final = (PHONES_IP, *GATEWAY_IP_BY_ROLE.values())
 _PROBE_PORT: Final = 40_000
 _TCP_RETRANSMISSION_S: Final = 0.2
@@ -32,6 +34,7 @@ class Link:
 
     outgoing: float = 1.0
     incoming: float = 1.0
+    is_host_firewall: bool = False  # the node's own firewall drops the packets, so ARP passes
 
 
 class Network:
@@ -47,6 +50,12 @@ class Network:
         self.cluster_links = {number: Link() for number in NODE_IPS}
         self.is_link_up = self.is_vrrp_allowed = self.can_nodes_reach_each_other = self.is_witness_reachable = True
         self.router_probes: tuple[str, ...] = ()  # those to which the router responds
+        self.router_interval_s = 0.0  # it responds to one TCP probe of each address in this time
+        self.is_router_up = self.do_gateways_respond = True
+        self.has_office_network = False  # it has the default route and the cluster link
+        self.witness_delay_s = 0.0
+        self.arp_times: dict[int, list[float]] = defaultdict(list)  # when each node has sent an ARP packet
+        self._router_responded_at: dict[tuple[int, str], float] = {}
         self.relays = {host: SimulatedRelay(host, self._send_rtp, machine.time) for host in NODE_IPS.values()}
         self.address_changes: list[float] = []
         self.overlaps: list[float] = []  # when a node sent a message while its peer was active
@@ -67,6 +76,7 @@ class Network:
         """Connect a node."""
         self.nodes.append(node)
         node.probe, node.send_address_probe = partial(self._probe, node), partial(self._send_address_probe, node)
+        node.has_office_network = lambda: self.has_office_network
         node.execute_relay_command = self.relays[NODE_IPS[node.number]].execute
 
     def trace(self, text: str, call: Call | None = None, data: bytes = b"") -> None:
@@ -80,6 +90,16 @@ class Network:
         """Set the shares of a node's packets that get through."""
         self.public_links[node.number] = Link(outgoing, incoming)
         self.cluster_links[node.number] = Link() if is_public_only else Link(outgoing, incoming)
+
+    def close_host_firewall(self, node: SimulatedNode) -> None:
+        """Let a node's firewall drop all incoming IP packets, until `set_links`."""
+        self.public_links[node.number] = self.cluster_links[node.number] = Link(1, 0, is_host_firewall=True)
+
+    def is_reachable(self, node: SimulatedNode) -> bool:
+        """Return True if a node runs, and exchanges most packets with the phones."""
+        link = self.public_links[node.number]
+        is_running = node.tables is not None and self.scheduler.now >= node.paused_until
+        return is_running and self.is_router_up and min(link.outgoing, link.incoming) > 0.5
 
     def passes_between(self, sender: SimulatedNode, receiver: SimulatedNode) -> bool:
         """Return True if a packet gets from one node to the other on the phones' side."""
@@ -95,7 +115,9 @@ class Network:
 
     def announce_address(self, node: SimulatedNode) -> None:
         """Send a gratuitous ARP to the router."""
-        if self.routes != [node] and self._passes(self.public_links[node.number].outgoing):
+        link = self.public_links[node.number]
+        self.arp_times[node.number].append(self.scheduler.now)
+        if self.routes != [node] and (link.is_host_firewall or self._passes(link.outgoing)):
             self.trace(f"* traffic goes to node {node.number}")
             self.routes = [node]
 
@@ -105,10 +127,29 @@ class Network:
     def _peer_of(self, node: SimulatedNode) -> SimulatedNode:
         return self.nodes[2 - node.number]
 
-    def _probe(self, node: SimulatedNode, target: str) -> bool:
-        link = self.public_links[node.number]
-        responds = {"witness": self.is_witness_reachable, "SIP": True}.get(target, target in self.router_probes)
-        return responds and self._passes(link.outgoing * link.incoming)
+    def _probe(self, node: SimulatedNode, target: str) -> float | None:
+        """Return the round-trip time of a clusterer's request, or None if it gets no response."""
+        link = (self.cluster_links if target == "office" else self.public_links)[node.number]
+        if target == "ARP":
+            self.arp_times[node.number].append(self.scheduler.now)
+        bypasses_firewall = target == "ARP" and link.is_host_firewall
+        if not (self._responds(node, target) and (bypasses_firewall or self._passes(link.outgoing * link.incoming))):
+            return None
+        if target.startswith("TCP"):
+            if self.scheduler.now < self._router_responded_at.get((node.number, target), -inf) + self.router_interval_s:
+                return None
+            self._router_responded_at[node.number, target] = self.scheduler.now
+        return self.witness_delay_s if target == "witness" else 0.0
+
+    def _responds(self, node: SimulatedNode, target: str) -> bool:
+        if target == "office":
+            return self.is_link_up
+        if not self.is_router_up:
+            return False
+        if target == "TCP from the virtual IP":
+            return "TCP" in self.router_probes and self.routes == [node]
+        others = {"witness": self.is_witness_reachable, "SIP": self.do_gateways_respond}
+        return others.get(target, target in self.router_probes)
 
     def _send_address_probe(self, node: SimulatedNode, data: bytes) -> None:
         peer = self._peer_of(node)
@@ -182,6 +223,8 @@ class Network:
         elif address == (NODE_IPS[peer.number], _PROBE_PORT):
             if node.has_address and self.passes_between(node, peer):
                 peer.probe_responses.append((data, (VIRTUAL_IP, 5060)))
+        elif address == KEEPALIVE_PHONE:
+            pass
         elif (agent := self.traffic.agents.get(address)) is None:
             node.errors.append(f"sent to the unknown address {address}: {data[:60]!r}")
         else:

@@ -47,6 +47,8 @@ from workers.udp import process as udp
 
 EPOCH_S: Final = 1_800_000_000  # the wall time at which a simulation starts
 TABLE_CAPACITY: Final = 128
+_ROUTER: Final = ip_address("192.0.2.1")
+_OFFICE_ROUTER: Final = ip_address("10.9.0.1")
 UPTIME_S: Final = 1_000  # the monotonic time at which a simulation starts
 
 
@@ -148,14 +150,17 @@ class Machine:
         """Return the replacements for the clusterer's probes and its witness."""
 
         def open_probe(target: str) -> Callable[..., SimulatedProbe]:
-            return lambda *_: SimulatedProbe(partial(self.node.probe, target))
+            return lambda *to: SimulatedProbe(partial(self.node.probe, "office" if _OFFICE_ROUTER in to else target))
+
+        def find_route(_address: object) -> KernelRoute:
+            return KernelRoute(2, None, _OFFICE_ROUTER) if self.node.has_office_network() else KernelRoute(1, None, _ROUTER)
 
         def open_witness(_url: str, node: int) -> SimulatedWitnessClient:
-            return SimulatedWitnessClient(self.witness, node, partial(self.node.probe, "witness"))
+            return SimulatedWitnessClient(self, node, partial(self.node.probe, "witness"))
 
         return {
             router_watch: {
-                "find_route_to_phones": lambda _: KernelRoute(1, None, ip_address("192.0.2.1")),
+                "find_route_to_phones": find_route,
                 "read_local_addresses": LocalAddressTable,
                 "list_neighbours": lambda *_: [],
                 "TcpProbe": open_probe("TCP"),

@@ -132,7 +132,8 @@ class SimulatedNode:
         self.is_relay_running = True
         self.relay_delay_s = 0.0
         # The network may replace these. By default the router and the virtual IP never respond to the clusterer.
-        self.probe: Callable[[str], bool] = lambda _target: False
+        self.probe: Callable[[str], float | None] = lambda _target: None
+        self.has_office_network: Callable[[], bool] = lambda: False
         self.send_address_probe: Callable[[bytes], None] = lambda _: None
         self.execute_relay_command: Callable[[bytes], bytes] | None = None
         self.probe_responses: deque[tuple[bytes, tuple[str, int]]] = deque(maxlen=100)

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
+from ipaddress import ip_address
 from math import ceil
 from typing import Any
 
 from proxy.cluster.lease.voters import WITNESS_KEY_TTL_MS, WitnessRequest, WitnessResponse
+from workers.clusterer.lease.witness import _TIMEOUT_S
 from workers.system.clocks import monotonic_ms
 
 
 class SimulatedProbe:
-    """A probe whose result is known at once. `exchange` returns True if the request and its response get through."""
+    """A probe whose result is known at once. `exchange` returns None unless the response gets through."""
 
-    def __init__(self, exchange: Callable[[], bool]) -> None:
+    def __init__(self, exchange: Callable[[], float | None]) -> None:
         self._exchange = exchange
         self._responses: list[int] = []
 
     def send(self, now: int) -> None:
-        if self._exchange():
+        if self._exchange() is not None:
             self._responses.append(now)
 
     def collect(self) -> list[int]:
@@ -67,18 +70,43 @@ class SimulatedWitness:
 
 
 class SimulatedWitnessClient:
-    """A `WitnessClient` without a thread. `exchange` returns True if a request and its response get through."""
+    """A `WitnessClient` without a thread. `exchange` returns a request's round-trip time, or None if it is lost."""
 
-    def __init__(self, witness: SimulatedWitness, node: int, exchange: Callable[[], bool]) -> None:
-        self._witness, self._node, self._exchange = witness, node, exchange
+    def __init__(self, machine: Any, node: int, exchange: Callable[[], float | None]) -> None:
+        self._machine, self._node, self._exchange = machine, node, exchange
+        self._waiting_requests: dict[str, WitnessRequest] = {}
         self._responses: dict[str, WitnessResponse] = {}
+        self._is_busy = False
+        self._server, self._pid = machine.node, machine.pid
         self.error, self.is_refusing = "", False
+        self.address = ip_address("203.0.113.50")
 
     def send(self, requests: Mapping[str, WitnessRequest]) -> None:
-        is_reachable = self._exchange()
-        self.is_refusing = is_reachable and not self._witness.is_running
-        for key, request in requests.items() if is_reachable and self._witness.is_running else ():
-            self._responses[key] = self._witness.execute(key, request, self._node, monotonic_ms())
+        self._waiting_requests = dict(requests)
+        if not self._is_busy:
+            self._send_waiting_requests()
 
     def take_response(self, key: str) -> WitnessResponse | None:
         return self._responses.pop(key, None)
+
+    def _send_waiting_requests(self) -> None:
+        requests, self._waiting_requests = self._waiting_requests, {}
+        self._is_busy = False
+        if not requests or self._pid not in self._server.pids.values() or (delay_s := self._exchange()) is None:
+            return
+        self.is_refusing = not self._machine.witness.is_running
+        if self._machine.witness.is_running:
+            self._is_busy = True
+            self._machine.scheduler.call_later(delay_s / 2, self._execute, requests, monotonic_ms(), delay_s)
+
+    def _execute(self, requests: dict[str, WitnessRequest], sent_at: int, delay_s: float) -> None:
+        execute = partial(self._machine.witness.execute, node=self._node, now=monotonic_ms())
+        responses = {key: execute(key, request)._replace(sent_at=sent_at) for key, request in requests.items()}
+        if delay_s > _TIMEOUT_S:
+            self._machine.scheduler.call_later(max(_TIMEOUT_S - delay_s / 2, 0), self._send_waiting_requests)
+        else:
+            self._machine.scheduler.call_later(delay_s / 2, self._on_responses, responses)
+
+    def _on_responses(self, responses: dict[str, WitnessResponse]) -> None:
+        self._responses |= responses
+        self._send_waiting_requests()
