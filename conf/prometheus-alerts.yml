@@ -8,6 +8,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} does not serve SIP traffic. Run `sipherd health` there."
+      - alert: SipherdNoNodeServes
+        expr: sipherd_virtual_ips_unserved > 0
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: "No node serves a virtual IP. `sipherd health` on {{ $labels.instance }} names the reason and the command."
       - alert: SipherdTablesMissing
         expr: sipherd_impaired{cause="tables"} == 1
         labels: { severity: critical }

@@ -2,8 +2,7 @@
 
 A node cannot tell whether an unreachable peer has crashed or is still handling calls behind a
 broken link. It therefore waits a while for that peer before it relies on its own dialog state. The
-wait does not run out if the node reaches no peer and has since received no SIP message: without SIP
-traffic, the node may itself be the one that is isolated.
+wait does not run out while the node is itself isolated.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink, ReplicationLinkState
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 
 # A peer normally confirms that its changes have reached every node. It cannot while another node is
 # down, so its backlog is assumed to have arrived after this time.
@@ -38,11 +37,8 @@ class DialogReplicationMonitor:
         self._synced_start_epoch_by_peer: dict[int, int] = {}
         # by peer: when it reconnected, by our clock and by its own
         self._reconnect_times_by_peer: dict[int, tuple[int, int]] = {}
-        # the peers that are unreachable, and those that are catching up
-        self._unreachable_and_resyncing_peers: tuple[list[int], list[int]] = [], []
-        self._lost_peer_wait_ends_at = 0
-        # SIP message count when all peers were lost; None once another message has arrived
-        self._sip_message_count_at_peer_loss: int | None = None
+        # by peer whose changes may be missing: when the wait for them began
+        self._wait_start_by_peer: dict[int, int] = {}
         self._clock_lag_samples: deque[tuple[int, int]] = deque(maxlen=_REQUIRED_CLOCK_LAG_SAMPLES)
 
     @property
@@ -68,38 +64,23 @@ class DialogReplicationMonitor:
             for link in cluster.link_by_peer.values()
         )
 
-    def evaluate_sync_state(self, now: int, received_message_count: int) -> int:
-        """Return whether a peer may have dialog updates that this node lacks.
+    def evaluate_sync_state(self, now: int, is_isolated: bool) -> int:
+        """Return `PEERS_RESYNC_PENDING` while a peer is unreachable or still catching up, and else `PEERS_IN_SYNC`.
 
-        Call this every second. `received_message_count` is the total number of SIP messages that
-        this node has received. The result is one of:
-
-        - `PEERS_IN_SYNC`: no updates are missing, or the wait for them has timed out.
-        - `PEERS_RESYNC_PENDING`: a peer is unreachable or still catching up.
-        - `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC`: this node may be isolated. It reaches no
-          peer, and it has received no SIP message since it lost them.
+        Call this every second. The wait for an unreachable peer ends after `lost_peer_wait_ms`, also if the peer has
+        come and gone without delivering its changes. One that is back gets the time to deliver them.
         """
-        links = self.cluster.link_by_peer.values()
-        for link in links:
+        is_waiting = False
+        for node, link in self.cluster.link_by_peer.items():
             self._update_catch_up_state(link, now)
-        unreachable = [
-            link.peer_node_id for link in links if not link.next_hop_node_id and not self._has_shut_down_cleanly(link)
-        ]
-        catching_up = [
-            link.peer_node_id for link in links if link.next_hop_node_id and not self._is_caught_up_with_peer(link)
-        ]
-        if (unreachable, catching_up) != self._unreachable_and_resyncing_peers:
-            is_isolated = not any(link.next_hop_node_id for link in links)
-            self._unreachable_and_resyncing_peers = unreachable, catching_up
-            self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
-            self._sip_message_count_at_peer_loss = received_message_count if is_isolated and unreachable else None
-        if not (unreachable or catching_up) or not self.lost_peer_wait_ms:
-            return PEERS_IN_SYNC
-        if self._sip_message_count_at_peer_loss == received_message_count:
-            self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
-            return PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-        self._sip_message_count_at_peer_loss = None
-        return PEERS_RESYNC_PENDING if now < self._lost_peer_wait_ends_at else PEERS_IN_SYNC
+            if self._is_caught_up_with_peer(link) if link.next_hop_node_id else self._has_shut_down_cleanly(link):
+                self._wait_start_by_peer.pop(node, None)
+                continue
+            if is_isolated or node not in self._wait_start_by_peer:
+                self._wait_start_by_peer[node] = now
+            is_delivering = bool(link.next_hop_node_id) and not link.replication_stall_reason
+            is_waiting = is_waiting or is_delivering or now < self._wait_start_by_peer[node] + self.lost_peer_wait_ms
+        return PEERS_RESYNC_PENDING if is_waiting and self.lost_peer_wait_ms else PEERS_IN_SYNC
 
     def _is_caught_up_with_peer(self, link: PeerLink) -> bool:
         is_following = link.receiver.state == ReplicationLinkState.FOLLOWING

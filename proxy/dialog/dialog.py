@@ -79,7 +79,6 @@ from proxy.limits.counters import (
     FAILED_DIALOGS,
 )
 from proxy.shm.named_values import encode_pairs
-from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.message import Message
 
 if not cython.compiled:
@@ -469,11 +468,8 @@ class Dialog(DialogView):
                 return 0
         elif reason not in TIMEOUT_END_REASONS:
             return 0
-        return (
-            ENDED_ONLY_BY_TIMEOUT_FLAGS
-            if self.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-            else FLAG_END_INFERRED_FROM_TIMEOUT
-        )
+        is_isolated = self.store.is_isolated(self.sharing_tag)
+        return ENDED_ONLY_BY_TIMEOUT_FLAGS if is_isolated else FLAG_END_INFERRED_FROM_TIMEOUT
 
     def _with_system_clock_adjustment(self, mutable_record: bytearray) -> bytearray:
         """Return the changed dialog record with the data that keeps its call duration correct if

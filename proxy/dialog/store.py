@@ -37,6 +37,7 @@ from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_CHANGES_LOST, DIAL
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.verdicts import Verdict, read_verdict
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
@@ -170,6 +171,22 @@ class DialogStore:
         missing. Any other value says why another node may know more about a call than this one.
         """
         return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_sync_state()
+
+    def may_trust_silence(self, sharing_tag: bytes, since_ms: int) -> bool:
+        """Return True if this node would know of any message that a party has sent since a Unix time.
+
+        That holds while it is the only node to serve, if it has been so since then or has its peers' changes.
+        """
+        verdict, sole_since_ms = read_verdict(self.cluster, sharing_tag)
+        if verdict is not Verdict.SOLE:
+            return False
+        if self.peer_replication_state() == PEERS_IN_SYNC:
+            return True
+        return 0 < sole_since_ms <= since_ms and not self.is_split_brain()
+
+    def is_isolated(self, sharing_tag: bytes = b"") -> bool:
+        """Return True if no message may be reaching this node, so that a timeout says nothing about the other side."""
+        return read_verdict(self.cluster, sharing_tag).verdict is Verdict.ISOLATED
 
     def has_just_lost_peer(self) -> bool:
         """Return True in the first seconds without replication, in which the virtual IP may move."""

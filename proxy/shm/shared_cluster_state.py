@@ -8,6 +8,7 @@ clusterer dies.
 Layout, by byte offset:
 
 - 1024: 64 x u32: the failed anycast peers whose duties this node has adopted, ended by 0
+- 2048: 65 x u64: the verdicts; see verdicts.py
 - 4096: five u64: the number that identifies this run of the clusterer, the version
   below which tombstones can be dropped, the version below which every node has all
   changes, the expiry grace period in seconds, and the number of tag changes
@@ -57,8 +58,7 @@ _SHARING_TAG_STATE_VERSION_MASK = _SHARING_TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_RESYNC_PENDING = 1  # a peer is unreachable or has just returned, and may know more
-# a peer is unreachable, and no SIP message has arrived since
-PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC = 2
+# Versions before 1.3 also write 2, which means the same here.
 PEERS_HEARTBEAT_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
 
 
@@ -252,8 +252,7 @@ class SharedClusterState:
 
         - `PEERS_IN_SYNC`: no updates are missing, or the wait for them has timed out.
         - `PEERS_RESYNC_PENDING`: a peer is unreachable or has just reconnected.
-        - `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC`: all peers have become unreachable and no SIP
-          message has arrived since then, so this node may be cut off from the network.
+        - `PEERS_HEARTBEAT_LATE`: a peer may be about to count as unreachable.
         """
         state: int = self.arena.u64(_PEER_SYNC_STATE_OFFSET)
         return state

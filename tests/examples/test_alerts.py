@@ -16,6 +16,7 @@ RULES = PROJECT_ROOT / "conf/prometheus-alerts.yml"
 # "5+2" starts at 5 and rises by 2 per minute.
 SERIES = """
 serving                                          1     0     NotServing
+virtual_ips_unserved                             0     1     NoNodeServes
 handing_over                                     0     1     HandingOver
 impaired{cause="tables"}                         0     1     TablesMissing
 impaired{cause="cdr_file"}                       0     1     CannotWriteCdrs

@@ -366,15 +366,16 @@ def ctl(config: Path, words: list[str]) -> int:
     CONFIG_ARGUMENT,
     declare_argument("--watch", action="store_true", help="keep running and print a line for each change"),
     declare_argument("--tag", help="with --watch: report on the virtual IP of this sharing tag only"),
+    declare_argument("--priority", action="store_true", help="with --watch: also print the VRRP priority adjustment"),
 )
-def report_server_health(config: Path, watch: bool, tag: str | None) -> int:
+def report_server_health(config: Path, watch: bool, tag: str | None, priority: bool) -> int:
     """Check the health of the server.
 
-    Exit status 0: serving. 1: not serving. 2: serving, but impaired or not synchronised with the
-    database or the cluster. 3: unknown. 4: impaired, and a healthier node should take over. With --watch
-    also 5: healthy, but without a lease, so it must not have the virtual IP.
+    Exit status 0: serving. 1: not serving. 2: able to serve, but impaired, not synchronised with the
+    database or the cluster, or no node serves the virtual IP. 3: unknown. 4: impaired, and a healthier node should
+    take over. With --watch also 5: healthy, but without a lease, so it must not have the virtual IP.
     """
-    return quick_commands.print_health(config, watch, tag)
+    return quick_commands.print_health(config, watch, tag, priority)
 
 
 @register_subcommand("reset-helper", CONFIG_ARGUMENT)

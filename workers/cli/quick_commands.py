@@ -75,10 +75,11 @@ def reload(config: Path) -> int:
     return 0
 
 
-def print_health(config: Path, watch: bool = False, tag: str | None = None) -> int:
+def print_health(config: Path, watch: bool = False, tag: str | None = None, priority: bool = False) -> int:
     """Print the server's health as one line, and return its `HealthStatus` as the exit status.
 
-    With `watch`, print a line prefixed with the status code whenever the code changes.
+    With `watch`, print a line prefixed with the status code whenever the code changes. With `priority`, the VRRP
+    priority follows the code.
     """
     from workers.control.health import HealthStatus, check_health, watch_health
 
@@ -87,9 +88,10 @@ def print_health(config: Path, watch: bool = False, tag: str | None = None) -> i
     except ConfigError as error:
         print(*error.errors, sep="\n", file=sys.stderr)
         return HealthStatus.UNKNOWN
-    for report in watch_health(directory, tag) if watch else ():
+    for report in watch_health(directory, tag, priority) if watch else ():
+        numbers = f"{report.status} {report.priority}" if priority else f"{report.status}"
         # flush immediately: a script may be waiting
-        sys.stdout.write(f"{report.status} {report.reason}\n")
+        sys.stdout.write(f"{numbers} {report.reason}\n")
         sys.stdout.flush()
     report = check_health(directory)
     print(report.reason)

@@ -12,12 +12,11 @@ from proxy.cluster.peer_watch import DialogReplicationMonitor
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.outage import Outage
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.limits.counters import REQUESTS_RECEIVED, RESPONSES_RECEIVED
-from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
+from proxy.shm.verdicts import Verdict, read_verdict
 from proxy.versions.hlc import version_timestamp_ms
 from workers.clusterer.dialog_adapter import DialogReplicationAdapter
-from workers.clusterer.lease.anycast_watch import AnycastRouterWatch
 from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 
@@ -34,8 +33,6 @@ class DialogSyncStatusPublisher:
         self._process_context = topology.process_context
         self._sync_trackers: list[DialogReplicationMonitor] = []
         self._next_publish_at = self._next_heartbeat_check_at = 0
-        config = self._process_context.config
-        self._router_watch = AnycastRouterWatch(topology) if config.cluster.anycast and config.listen.udp else None
         topology.cluster_created_callbacks.append(self._start_tracking_dialog_sync)
 
     def _start_tracking_dialog_sync(self, cluster: Cluster) -> None:
@@ -63,10 +60,8 @@ class DialogSyncStatusPublisher:
             return
         assert tables.dialogs is not None
         self._next_publish_at = now + _PEER_STATE_PUBLISH_INTERVAL_MS
-        messages = sum(map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED)))
-        state = max(watch.evaluate_sync_state(now, messages) for watch in self._sync_trackers)
-        if self._router_watch is not None and self._router_watch.is_cut_off(now, messages):
-            state = PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC  # no timeout may end a call, even if the peers are reachable
+        is_isolated = read_verdict(tables.cluster_state, b"").verdict is Verdict.ISOLATED
+        state = max(watch.evaluate_sync_state(now, is_isolated) for watch in self._sync_trackers)
         if (state == PEERS_IN_SYNC) != (previous_state in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_in_sync = state == PEERS_IN_SYNC
             self._process_context.log.info("wait for peers over" if is_in_sync else "waiting for peers")

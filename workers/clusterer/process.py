@@ -29,6 +29,7 @@ from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.throttle import MIN_TICK_INTERVAL_MS, ReplicationThrottle
 from workers.clusterer.topology import ClusterTopology
+from workers.clusterer.verdicts import VerdictPublisher
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS, read_cluster_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
@@ -76,6 +77,7 @@ class ClustererProcess:
         self.replicated_table_stores = self.cluster_topology.table_stores
         self.sharing_tag_manager = SharingTagManager(self.cluster_topology)
         self.lease_keeper = self.sharing_tag_manager.lease_keeper
+        self.verdicts = VerdictPublisher(self.cluster_topology, self.lease_keeper, monotonic_ms())
         self.command_executor = ClusterCommandExecutor(
             self.cluster_topology, self.activate_sharing_tag, self._schedule_immediate_status_report, self.lease_keeper
         )
@@ -238,6 +240,7 @@ class ClustererProcess:
         self.send_frames()
         self.acked_position.publish()
         self.publisher_of_dialog_sync_state.tick(now, wall_ms())
+        self.verdicts.tick(now, wall_ms())
         # wake the readers of changes received from peers
         self.process_context.waker_for_table_change_readers.wake_readers()
         is_idle = self.is_idle

@@ -21,7 +21,7 @@ from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.lease.status import describe_leases, find_lease_faults
-from workers.clusterer.node_report import MAINTENANCE_FAULT, NodeReport, find_address_problems, find_report_problems
+from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, UNCOMPARED_ROWS_TEXT, list_health_problems
@@ -93,7 +93,7 @@ class FailoverReadiness:
             "problems": texts,
             "problem_details": [problem._asdict() for problem in problems if problem.text in texts],
             "lasting": [text for text, since in self._problem_since.items() if now - since >= WARNING_DELAY_MS],
-            "maintenance": self._lease_keeper is not None and self._lease_keeper.state.is_in_maintenance,
+            "maintenance": self._lease_keeper is not None and self._lease_keeper.is_in_maintenance,
             "leases": [] if self._lease_keeper is None else describe_leases(self._lease_keeper, now),
             "members": [
                 {
@@ -114,10 +114,7 @@ class FailoverReadiness:
         runs_vrrp = any(tag.address for tag in config.cluster.tags.values()) and keepalived.is_vrrp_running()
         faults = [NodeFault(ProblemKind.IMPAIRED, text) for text in self._find_local_faults()]
         if self._lease_keeper is not None:
-            for text in find_lease_faults(self._lease_keeper, now):
-                faults.append(
-                    MAINTENANCE_FAULT if text == MAINTENANCE_FAULT.text else NodeFault(ProblemKind.LEASE, text)
-                )
+            faults += find_lease_faults(self._lease_keeper, now)
         if runs_vrrp and not faults and keepalived.is_marked_as_failed():
             text = "keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service"
             faults.append(NodeFault(ProblemKind.SERVICE, text))

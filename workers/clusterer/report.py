@@ -15,12 +15,18 @@ from proxy.errors import ShmError
 from proxy.limits import counters as counter_ids
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.clusterer.handover import NodeHealthGossip
+from workers.clusterer.lease.status import describe_outage
 from workers.clusterer.link_faults import LinkDiagnosis
 from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.health_problems import STATUS_KEY_FOR_ADDRESS_OBSTACLES, STATUS_KEY_FOR_HEALTHIER_NODE_ID
+from workers.runtime.health_problems import (
+    STATUS_KEY_FOR_ADDRESS_OBSTACLES,
+    STATUS_KEY_FOR_HEALTHIER_NODE_ID,
+    STATUS_KEY_FOR_LEASE_RANKS,
+    STATUS_KEY_FOR_OUTAGES,
+)
 from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
@@ -183,12 +189,24 @@ class ClusterStatusReporter:
             "clusters": [self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()],
         }
         if self._tags is not None and self._readiness is not None:
-            page_data[STATUS_KEY_FOR_ADDRESS_OBSTACLES] = self._tags.list_address_obstacles()
+            page_data[STATUS_KEY_FOR_ADDRESS_OBSTACLES] = self._tags.list_address_obstacles(now)
+            page_data |= self._report_leases(now)
             page_data["failover"] = self._readiness.tick(now, self._link_faults)
         try:
             page.write(orjson.dumps(page_data))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
             topology.process_context.log.error("cluster status too large", reason=error)
+
+    def _report_leases(self, now: int) -> dict[str, Any]:
+        """Return what the health check needs to know of the leases, and log it if no node serves a virtual IP."""
+        leases = {} if self._tags is None or self._tags.lease_keeper is None else self._tags.lease_keeper.leases
+        outages = [text for each in leases.values() if (text := describe_outage(each, now))]
+        for text in outages:
+            self._warn_rate_limited(now, "outage", what=text)
+        return {
+            STATUS_KEY_FOR_LEASE_RANKS: {name: each.rank for name, each in leases.items()},
+            STATUS_KEY_FOR_OUTAGES: outages,
+        }
 
     def _format_cluster_status(self, cluster: Cluster, now: int) -> dict[str, Any]:
         replication: dict[str, Any] = status.cluster_status(cluster, now)

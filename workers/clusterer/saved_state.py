@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.cluster.lease.fitness import ProbeMethod
+from proxy.cluster.lease.connectivity import Reach
 from workers.runtime.child import ChildProcessContext
 from workers.settings.replicated_data import CLUSTER_CONTENTS_SCRIPT_TABLES, REPLICATED_DATA_KINDS
 from workers.tables.shared_files import SHARED_FILE_SPECS
@@ -51,9 +51,21 @@ class ClustererSavedState:
     # commands that persist until the server stops
     operator_commands_in_effect: list[SavedOperatorCommand] = field(default_factory=list)
     is_in_maintenance: bool = False
-    router: str = ""  # its address
-    router_probe_method: int = 0  # the strictest `ProbeMethod` to which it has responded
+    # By SIP address: its router, and the `Reach` that this node expects. Version 1.2 saved one, here under "".
+    routers: dict[str, tuple[str, int]] = field(default_factory=dict)
     write_error: str = ""  # error message of the last failed write
+
+    def get_router(self, sip_address: str) -> tuple[str, int]:
+        """Return the router of a SIP address and the expected `Reach`; "" and 0 if none was saved."""
+        return self.routers.get(sip_address, self.routers.get("", ("", 0)))
+
+    def set_router(self, sip_address: str, router: str, expected: int) -> bool:
+        """Save the result of `get_router`. Return True if it has changed."""
+        if self.get_router(sip_address) == (router, expected):
+            return False
+        self.routers[sip_address] = router, int(expected)
+        self.write()
+        return True
 
     def write(self) -> None:
         """Replace the state file atomically. A failure is logged once and retried later."""
@@ -76,8 +88,7 @@ class ClustererSavedState:
             "nodes": self.node_rows,
             "standing": self.operator_commands_in_effect,
             "maintenance": self.is_in_maintenance,
-            "router": self.router,
-            "router_probe": self.router_probe_method,
+            "routers": self.routers,
         }
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
         with os.fdopen(fd, "wb") as output:
@@ -102,8 +113,7 @@ def load_clusterer_state_file(process_context: ChildProcessContext, wall_time: i
     if last_epoch:  # only the clusterer has restarted, not the server
         saved_state.operator_commands_in_effect = _parse_commands(saved.get("standing"))
     saved_state.is_in_maintenance = saved.get("maintenance") is True
-    if isinstance(saved.get("router"), str) and saved.get("router_probe") in tuple(ProbeMethod):
-        saved_state.router, saved_state.router_probe_method = saved["router"], saved["router_probe"]
+    saved_state.routers = _parse_routers(saved)
     reached = saved.get("reached")
     if isinstance(reached, list):
         saved_state.reachable_peers = [item for item in reached if isinstance(item, int)]
@@ -132,6 +142,16 @@ def read_replicated_table_hash_seeds(process_context: ChildProcessContext) -> li
     if config.is_data_kind_replicated(CLUSTER_CONTENTS_SCRIPT_TABLES):
         tables += shared.script_tables.values()
     return [0 if table is None else table.hash_seed for table in tables]
+
+
+def _parse_routers(saved: dict[str, Any]) -> dict[str, tuple[str, int]]:
+    stored = saved.get("routers")
+    entries = stored if isinstance(stored, dict) else {"": [saved.get("router"), saved.get("router_probe")]}
+    return {
+        address: (entry[0], entry[1])
+        for address, entry in entries.items()
+        if len(_as_list(entry)) == 2 and isinstance(entry[0], str) and entry[1] in tuple(Reach)
+    }
 
 
 def _as_list(value: object) -> list[Any]:

@@ -11,15 +11,17 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.lease.state import Obstacle
-from proxy.cluster.lease.timing import STANDBY_WAIT_MS
+from proxy.cluster.lease.table import Reason
+from proxy.cluster.lease.timing import STANDBY_LISTENING_MS
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH, NODE_ID_MASK_IN_TAG_EPOCH
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.clusterer.failed_peers import find_successor, is_looking_for_peers, list_failed_peers
 from workers.clusterer.lease.keeper import LeaseKeeper
+from workers.clusterer.lease.status import describe_reason
 from workers.clusterer.topology import ClusterTopology
+from workers.runtime.health_problems import LeaseRank
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.kernel_sockets import is_local_address
 from workers.tables.dialogs import opensips_hash_size
@@ -99,21 +101,24 @@ class SharingTagManager:
         self.lease_keeper.publish_deadline(now)  # last, because it lets paused processes go on
         return has_changed
 
-    def list_address_obstacles(self) -> dict[str, str]:
-        """Return, for each tag with a virtual IP, why this node must not have the address; "" if it may."""
+    def list_address_obstacles(self, now: int) -> dict[str, str]:
+        """Return, for each tag with a virtual IP, why this node must not have the address; "" if it may.
+
+        A trial counts as an obstacle here. It needs a priority below the holder's, which only `LeaseRank` can express.
+        """
         leases = {} if self.lease_keeper is None else self.lease_keeper.leases
         is_active = self._cluster_state.is_sharing_tag_active_here  # if only the clusterer has restarted
         obstacles = {
-            name: "" if self._has_waited_for_node_list or is_active(name.encode()) else str(Obstacle.STARTING)
+            name: "" if self._has_waited_for_node_list or is_active(name.encode()) else Reason.LISTENING.value
             for name in self._virtual_ip_by_tag
         }
         return obstacles | {
-            name: "" if x.lease.may_have_address else str(x.lease.obstacle) for name, x in leases.items()
+            name: "" if each.rank >= LeaseRank.ELIGIBLE else describe_reason(each, now) for name, each in leases.items()
         }
 
     @property
     def _has_waited_for_node_list(self) -> bool:
-        return self._started_at is not None and self._last_tick_at >= self._started_at + STANDBY_WAIT_MS
+        return self._started_at is not None and self._last_tick_at >= self._started_at + STANDBY_LISTENING_MS
 
     @property
     def are_all_tags_stable(self) -> bool:

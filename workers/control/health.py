@@ -22,11 +22,13 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
+from workers.control.election import PRIORITY_IF_NOT_SERVING, choose_priority, find_standing
 from workers.runtime.health_problems import (
-    STATUS_KEY_FOR_ADDRESS_OBSTACLES,
     STATUS_KEY_FOR_COMPARED_ROWS,
     STATUS_KEY_FOR_HEALTHIER_NODE_ID,
+    STATUS_KEY_FOR_OUTAGES,
     UNCOMPARED_ROWS_TEXT,
+    LeaseRank,
     NodeHealthProblem,
     list_health_problems,
 )
@@ -65,8 +67,8 @@ class HealthStatus(enum.IntEnum):
 
     SERVING = 0
     NOT_SERVING = 1
-    # Serving, but peers or databases may have data that this node lacks, or it is impaired and no
-    # peer can take over.
+    # Able to serve, but peers or databases may have data that this node lacks, it is impaired and no
+    # peer can take over, or no node serves a virtual IP.
     NOT_SYNCED = 2
     UNKNOWN = 3  # invalid usage, or this user may not read the server's state
     HANDING_OVER = 4  # impaired, and a healthier peer should take over; a restart would not help
@@ -79,8 +81,10 @@ class HealthCheckResult(NamedTuple):
     status: HealthStatus
     reason: str
     impairments: tuple[NodeHealthProblem, ...] = ()
-    # by sharing tag: why the node must not have its virtual IP, or ""; None until the clusterer has reported
-    address_obstacles: dict[str, str] | None = None
+    cluster_status: dict[str, Any] | None = None  # the clusterer's report; None if the node has no clusterer
+    outages: tuple[str, ...] = ()  # for each virtual IP that no node serves: why, and what to do
+    has_own_problem: bool = False  # it is impaired or not synchronised
+    priority: int = PRIORITY_IF_NOT_SERVING  # only from `watch_health`: what keepalived adds to the VRRP priority
 
     @property
     def is_serving(self) -> bool:
@@ -142,12 +146,18 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
             target_node = cluster[STATUS_KEY_FOR_HEALTHIER_NODE_ID]
             reason = f"impaired, handing over to node {target_node}: {reasons}"
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
-    obstacles = None if cluster == {} else (cluster or {}).get(STATUS_KEY_FOR_ADDRESS_OBSTACLES, {})
+    is_current = cluster and not _is_cluster_status_stale(cluster, wall_ms)
+    outages = tuple(cluster.get(STATUS_KEY_FOR_OUTAGES, ())) if cluster and is_current else ()
     if reasons:
-        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments, obstacles)
-    if reasons := _not_synced_reason(storage, cluster, wall_ms):
-        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {reasons}", (), obstacles)
-    return HealthCheckResult(HealthStatus.SERVING, "serving", (), obstacles)
+        reason = f"impaired: {reasons}"
+    elif reasons := _not_synced_reason(storage, cluster, wall_ms):
+        reason = f"{'not' if outages else 'serving, but not'} synchronised: {reasons}"
+    else:
+        reason = "" if outages else "serving"
+    status = HealthStatus.NOT_SYNCED if reasons or outages else HealthStatus.SERVING
+    return HealthCheckResult(
+        status, "; ".join(filter(None, (*outages, reason))), impairments, cluster, outages, bool(reasons)
+    )
 
 
 def evaluate_current_health(health_inputs: HealthCheckInputs) -> HealthCheckResult:
@@ -175,28 +185,30 @@ def check_health(directory: Path, open_files: _OpenFiles | None = None) -> Healt
         return HealthCheckResult(HealthStatus.UNKNOWN, reason)
 
 
-def watch_health(directory: Path, tag: str | None = None) -> Iterator[HealthCheckResult]:
+def watch_health(directory: Path, tag: str | None = None, uses_priority: bool = False) -> Iterator[HealthCheckResult]:
     """Yield the server's current health, and then again each time its status changes.
 
     The status is `NO_LEASE` while a serving node may have no virtual IP, or not that of the sharing tag `tag`.
+    With `uses_priority`, a change of the priority counts too, and the node may take the address for a trial.
     """
-    last_status, open_files = None, _OpenFiles()
+    reported, open_files = None, _OpenFiles()
     while True:
-        health = check_health(directory, open_files)
-        if health.is_serving and (obstacle := _find_address_obstacle(health.address_obstacles, tag)):
-            health = health._replace(status=HealthStatus.NO_LEASE, reason=f"{health.reason}; no lease: {obstacle}")
-        if health.status is not last_status:
-            last_status = health.status
+        health = apply_lease(check_health(directory, open_files), tag, uses_priority)
+        if (state := (health.status, health.priority if uses_priority else 0)) != reported:
+            reported = state
             yield health
         time.sleep(_CHECK_RETRY_DELAY_S if health.status is HealthStatus.NOT_SERVING else _HEALTH_POLL_INTERVAL_S)
 
 
-def _find_address_obstacle(obstacles: dict[str, str] | None, tag: str | None) -> str:
-    if obstacles is None:
-        return "the clusterer is starting"
-    if tag is not None:
-        return obstacles.get(tag, f"there is no sharing tag {tag} with an address")
-    return min(obstacles.values(), default="")
+def apply_lease(health: HealthCheckResult, tag: str | None, may_try: bool) -> HealthCheckResult:
+    """Return the health with the VRRP priority, and as `NO_LEASE` if the node must not have the virtual IP."""
+    if not health.is_serving:
+        return health
+    rank, reason = find_standing(health.cluster_status, tag)
+    health = health._replace(priority=choose_priority(rank, is_synced=not health.has_own_problem))
+    if rank >= (LeaseRank.TRYING if may_try else LeaseRank.ELIGIBLE):
+        return health
+    return health._replace(status=HealthStatus.NO_LEASE, reason=f"{health.reason}; no lease: {reason}")
 
 
 def _check_health_once(directory: Path, open_files: _OpenFiles) -> HealthCheckResult:

@@ -381,6 +381,11 @@ class NodePrometheusCollector(Collector):
         """Yield the result of `sipherd health` as gauges."""
         health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
         yield _build_gauge("serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)])
+        yield _build_gauge(
+            "virtual_ips_unserved",
+            "Virtual IPs that, as far as this node can tell, no node has served for five seconds.",
+            [({}, len(health.outages))],
+        )
         causes = {impairment.name for impairment in health.impairments}
         yield _build_gauge(
             "impaired",
@@ -392,7 +397,7 @@ class NodePrometheusCollector(Collector):
             "1 if this node is leaving its traffic to a healthier peer.",
             [({}, health.status is HealthStatus.HANDING_OVER)],
         )
-        is_synced = health.status is HealthStatus.SERVING
+        is_synced = health.is_serving and not health.has_own_problem
         yield _build_gauge(
             "synchronised",
             "1 if this node is serving, unimpaired and synchronised with its databases and peers.",

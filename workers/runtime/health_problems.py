@@ -32,6 +32,20 @@ UNCOMPARED_ROWS_TEXT: Final = "the provisioned rows have not been compared with 
 STATUS_KEY_FOR_HEALTHIER_NODE_ID: Final = "hand_over_to"
 # in the clusterer's status, by sharing tag: why this node must not have the tag's virtual IP, or ""
 STATUS_KEY_FOR_ADDRESS_OBSTACLES: Final = "address_obstacles"
+# in the clusterer's status, by sharing tag: its `LeaseRank`
+STATUS_KEY_FOR_LEASE_RANKS: Final = "lease_ranks"
+# in the clusterer's status: for each virtual IP that no node seems to serve, why that is and what to do
+STATUS_KEY_FOR_OUTAGES: Final = "outages"
+
+
+class LeaseRank(enum.IntEnum):
+    """A node's standing in the election for a virtual IP. The numbers are in the clusterer's status."""
+
+    LEAVING = 0  # it must give the address up, and with it those that move together with it
+    DENIED = 1
+    TRYING = 2  # it may have the address only if no other node wants it
+    ELIGIBLE = 3
+    SOLE = 4  # it serves the phones, and has had no contact with its peers
 
 
 class HealthProblemSeverity(enum.IntEnum):

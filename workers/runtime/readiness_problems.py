@@ -17,7 +17,8 @@ class ProblemKind(StrEnum):
     UNCHECKED = "unchecked"  # the node has sent no report
     MAINTENANCE = "maintenance"
     IMPAIRED = "impaired"  # its database, media relay, CDR file or tables
-    LEASE = "lease"  # it could not get the lease, or only without a safeguard
+    LEASE = "lease"  # it could not get the lease
+    WITNESS = "witness"  # it does not respond; a failover works, but a split between the nodes would not be noticed
     SERVICE = "service"  # keepalived, or a unit of systemd
     DIFFERENCE = "difference"  # its policy or settings are not those of the reporting node
     VIRTUAL_IP = "virtual_ip"  # it is on no node, or on several

@@ -21,6 +21,7 @@ from workers.settings.value_types import (
     Endpoint,
     FilePath,
     Milliseconds,
+    ProbeHost,
     SettingsSection,
     WholeNumber,
     WholeSeconds,
@@ -301,8 +302,8 @@ class ClusterSettings(ClusterMembershipSettings):
 
     peer_wait_seconds: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 300
     """How long a node waits for an unreachable peer before it relies on its own timeouts. Meanwhile
-    it ends no call for a missing ACK or ping response, and delays the CDRs that the peer could
-    contradict; see docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
+    it delays the CDRs that the peer could contradict, and ends a call for a missing ACK or ping
+    response only if no peer can have received it; see docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
     """
 
     witness: Annotated[
@@ -314,6 +315,14 @@ class ClusterSettings(ClusterMembershipSettings):
     """A Redis or Valkey server on a third machine, which decides who keeps a virtual IP if the nodes cannot reach each
     other; see docs/ha-virtual-ip.md#add-a-witness. `env:NAME` and `file:NAME` read the URL from an environment variable
     or a file.
+    """
+
+    probe_hosts: Annotated[
+        tuple[ProbeHost, ...], Field(max_length=4, examples=[["10.0.0.4", "10.0.0.5:22"]]), RELOADABLE
+    ] = ()
+    """Machines on the phones' side that a node probes once a second with a TCP SYN, in addition to its router, to
+    notice that it is cut off. The default port is 9; a closed port counts as a response. Set this if `cluster_status`
+    advises it; see docs/ha-failover.md#probes.
     """
 
     anycast: StrictBool = False

@@ -121,7 +121,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "cluster": {
         NOTHING: """bind id peers contents seed tags homes key_file peer_keys insecure provisioned from_database beat_ms
             silence_ms seed_fallback_interval repair_seconds max_clock_lead_seconds anycast enable_rerouting further
-            shared_key witness""",
+            shared_key witness probe_hosts""",
         _DIALOGS: "peer_wait_seconds",
     },
     "streams": {

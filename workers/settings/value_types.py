@@ -33,6 +33,7 @@ WS_PORT = 80
 WSS_PORT = 443
 _SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
 DNS_PORT = 53
+DISCARD_PORT = 9
 _IPV4_BROADCAST_ADDRESS = ipaddress.ip_address("255.255.255.255")
 _DOMAIN_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?")
 _EMERGENCY_NAME_PATTERN = re.compile(r"\d{2,8}|urn:service:[a-z0-9.-]+|[a-z][a-z0-9-]*")
@@ -115,6 +116,10 @@ def _split_endpoint(value: str, default_port: int) -> tuple[str, int]:
     if not 0 < port < 65_536:
         raise ValueError("has a port outside 1 to 65535")
     return match[1], port
+
+
+def _parse_probe_host(value: object) -> Endpoint:
+    return parse_endpoint(value, DISCARD_PORT)
 
 
 def _parse_name_server(value: object) -> Endpoint:
@@ -213,6 +218,7 @@ WssAddress = Annotated[
 ]
 DatabaseUrl = Annotated[StrictStr, BeforeValidator(_resolve_database_url), SettingUnitAnnotation("URL")]
 NameServer = Annotated[Endpoint, BeforeValidator(_parse_name_server), SettingUnitAnnotation("address")]
+ProbeHost = Annotated[Endpoint, BeforeValidator(_parse_probe_host), SettingUnitAnnotation("address")]
 NetworkAddress = Annotated[Network, BeforeValidator(_parse_network), SettingUnitAnnotation("network")]
 EmergencyDestination = Annotated[StrictStr, AfterValidator(_normalize_emergency_name), SettingUnitAnnotation("name")]
 ProfileName = Annotated[StrictStr, AfterValidator(_validate_profile_name), SettingUnitAnnotation("name")]

@@ -11,7 +11,7 @@ CONFIG_FILE: Final = Path("/etc/keepalived/keepalived.conf")
 TRACK_FILE: Final = Path("/run/sipherd-health")  # see conf/failover/tell-keepalived
 _RAW_SOCKET_TABLES: Final = (Path("/proc/net/raw"), Path("/proc/net/raw6"))
 _VRRP_PROTOCOL: Final = ":0070 "  # a raw socket's protocol is listed as its port
-_ELIGIBLE_PRIORITIES: Final = ("0", "10", "-255")  # the last: healthy, but without a lease
+_ELIGIBLE_PRIORITIES: Final = ("20", "10", "0", "-50", "-255")  # the last: healthy, but without a lease
 
 
 def is_vrrp_running() -> bool:

@@ -53,6 +53,13 @@ def query_kernel_route(destination: IpAddress, source: IpAddress | None = None) 
         return KernelRoute()
 
 
+def list_routers(interface_index: int, like: IpAddress) -> list[IpAddress]:
+    """Return some of the routers that any routing table names on an interface, in the address family of `like`."""
+    response = _exchange(_RTM_GETROUTE, NLM_F_DUMP, _RTMSG.pack(_family_of(like), 0, 0, 0, 0, 0, 0, 0, 0))
+    routes = (parse_netlink_route(message) for message in _split_messages(response))
+    return [route.router for route in routes if route.interface_index == interface_index and route.router]
+
+
 def is_local_by_route(address: IpAddress) -> bool:
     """Return True if this machine takes packets for an address that no interface has, as after `ip route add local`."""
     with suppress(OSError):
@@ -115,15 +122,19 @@ def _exchange(kind: int, flags: int, body: bytes) -> bytes:
 
 def _parse_neighbours(response: bytes) -> Iterator[tuple[int, IpAddress, int]]:
     """Yield the interface index, the address and the state of each entry."""
-    offset = 0
-    while offset + _NLMSGHDR.size + _NDMSG.size <= len(response):
-        length, kind, _, _, _ = _NLMSGHDR.unpack_from(response, offset)
-        if kind != _RTM_NEWNEIGH:
+    for message in _split_messages(response):
+        if len(message) < _NLMSGHDR.size + _NDMSG.size or _NLMSGHDR.unpack_from(message)[1] != _RTM_NEWNEIGH:
             return
-        _, interface_index, state, _, _ = _NDMSG.unpack_from(response, offset + _NLMSGHDR.size)
-        attributes = dict(parse_netlink_attributes(response[offset + _NLMSGHDR.size + _NDMSG.size : offset + length]))
+        _, interface_index, state, _, _ = _NDMSG.unpack_from(message, _NLMSGHDR.size)
+        attributes = dict(parse_netlink_attributes(message[_NLMSGHDR.size + _NDMSG.size :]))
         if address := _unpack_address(attributes.get(_NDA_DST, b"")):
             yield interface_index, address, state
+
+
+def _split_messages(response: bytes) -> Iterator[bytes]:
+    offset = 0
+    while offset + _NLMSGHDR.size <= len(response) and (length := _NLMSGHDR.unpack_from(response, offset)[0]):
+        yield response[offset : offset + length]
         offset += length
 
 

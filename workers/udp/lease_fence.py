@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 
-from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE
+from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE, DATAGRAMS_HELD_WITHOUT_LEASE
 from proxy.shm.process_table import Counters
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.transaction.layer import QueuedOutgoingDatagram
@@ -69,6 +69,7 @@ class LeaseFence:
                 admitted.append(datagram)
             elif len(held) < _MAX_HELD_DATAGRAMS:
                 held.append((now, datagram))
+                self.counters.add(DATAGRAMS_HELD_WITHOUT_LEASE, 1)  # tells the clusterer that phones reach this node
             else:
                 dropped_count += 1
         if dropped_count:

@@ -1,152 +1,334 @@
-"""One node's decisions about the lease of one sharing tag.
+"""One node's lease for one sharing tag: the conditions of the transition table, and what follows from a state.
 
-A node holds the lease only while it has the tag's virtual IP. While a node holds it, the others must not take the
-address. While none does, keepalived or Pacemaker chooses among the nodes that may, and the chosen node asks for votes.
-
-- A node gets the lease if each peer votes for it or is silent. Silence counts only if this node is fit, the virtual IP
-  does not respond, and the witness, if there is one, agrees.
-- It loses the lease if it loses the address, if it is cut off, if a peer is fitter, or if it meets an older holder.
-  It hands the lease over in maintenance, and if its link loses packets while that of a peer does not.
-- It must confirm the lease after a pause of `LEASE_MS`, in which a peer may have taken over.
+Only a response forbids service; silence only delays it. While no node holds the lease, keepalived or Pacemaker chooses
+among the candidates, and the node that gets the virtual IP asks for the peers' votes.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from proxy.cluster.lease.comparison import make_link_report
 from proxy.cluster.lease.messages import Claim, LeaseRole
+from proxy.cluster.lease.observations import Observations
 from proxy.cluster.lease.probes import ProbeHistory
-from proxy.cluster.lease.standby import StandbyRules
-from proxy.cluster.lease.state import FORCE_MS, HANDOVER_TIMEOUT_MS, Obstacle
+from proxy.cluster.lease.table import ACTIVE_STATES, Condition, Reason, State, Transition, find_transition
 from proxy.cluster.lease.timing import (
+    CANDIDATE_SILENCE_MS,
     LEASE_MS,
+    LISTENING_MS,
+    NEVER,
+    OVERDUE_MS,
     RENEWAL_INTERVAL_MS,
+    STANDBY_LISTENING_MS,
+    TAKEOVER_SILENCE_MS,
 )
 from proxy.cluster.lease.voters import WITNESS_KEY_TTL_MS, WitnessRequest
 
-_SIMULTANEOUS_LOSS_MS: Final = 2_000  # a peer that fell silent earlier than the router has failed by itself
+_TRIAL_MS: Final = 1_000
+_FIRST_TRIAL_DELAY_MS: Final = 4_000
+_TRIAL_DELAY_MS: Final = 8_000
+_PREFERENCE_MS: Final = 5_000  # how long a free lease is left to a peer, whose keepalived may be stopped
 _HANDOVER_NOTICE_MS: Final = 300  # for the peer's keepalived to start listening
+_HANDOVER_TIMEOUT_MS: Final = 10_000
 _HANDOVER_RETRY_DELAY_MS: Final = 60_000
 _LOSSY_HANDOVER_INTERVAL_MS: Final = 600_000  # the loss may follow the traffic
-_OLDEST_LEASE_MS: Final = 1 << 48
+_FORCE_MS: Final = 10_000
+_FORCED_HELD_MS: Final = 1 << 48
 
 
-class Lease(StandbyRules):
-    """Adds the holder's decisions. Call `update` after each event, and at least every `RENEWAL_INTERVAL_MS`."""
+class Lease:
+    """The state of one lease. Call `update` after each event, and at least every `RENEWAL_INTERVAL_MS`.
+
+    Args:
+        epoch: The tag's epoch if it is active on this node, because only the clusterer has restarted; otherwise 0.
+    """
+
+    def __init__(self, observations: Observations, now: int, epoch: int = 0) -> None:
+        self.seen = observations
+        self.state = State.CONFIRMING if epoch else State.STANDBY
+        self.reason: Reason | None = None if epoch else Reason.LISTENING
+        self.epoch = epoch  # of this node's last activation; set by the caller
+        self.serving_since = now  # since when the phones' traffic has reached this holder; set by the caller
+        self._trial_delay_ms = _FIRST_TRIAL_DELAY_MS
+        self._state_since = now
+        self._updated_at = now
+        self._running_since = now  # the start, or the end of the last pause
+        self._without_address_at = now
+        self._free_since = now  # since when no node has claimed the lease, and a successor has been in contact
+        self._vote = 0
+        self._is_last_holder = bool(epoch)
+        self._released_at = NEVER
+        self._cut_off_at = NEVER
+        self._yields_until = NEVER  # after it has given the lease up for a peer
+        self._wants_handover = False
+        self._handover_at = NEVER
+        self._lossy_handover_at = NEVER
+        self._forced_at = NEVER
+
+    # -- What follows from the state ---------------------------------------------------------------
+
+    @property
+    def is_active(self) -> bool:
+        """True if the sharing tag is active on this node."""
+        return self.state in ACTIVE_STATES
+
+    @property
+    def is_held(self) -> bool:
+        """True if this node may act for the tag."""
+        return self.state in (State.HOLDER, State.HANDING_OVER)
+
+    @property
+    def may_have_address(self) -> bool:
+        """True if keepalived or Pacemaker may give this node the virtual IP."""
+        if self.state is State.HANDING_OVER:
+            return self._updated_at < self._state_since + _HANDOVER_NOTICE_MS
+        return self.state is not State.STANDBY
+
+    def find_holder(self, now: int) -> int:
+        """Return the ID of the node that is known to hold the lease, or 0."""
+        holders = (x.node for x in self.seen.list_contacts(now) if self.seen.get_claim(x).role >= LeaseRole.HOLDING)
+        return self.seen.node if self.is_held else next(holders, 0)
 
     def make_claim(self, now: int, epoch: int) -> Claim:
         """Return the claim to send to the peers. `epoch` is the tag's latest epoch."""
-        return Claim(self.role, self._vote, self._held_ms(now) if self.is_held else 0, epoch)
+        link = make_link_report(self.seen.connectivity, self.seen.address_probes, now)
+        return Claim(self._role, self._vote, self._held_ms(now) if self.is_held else 0, epoch, link)
 
-    def is_urgent(self, now: int) -> bool:
-        """Return True if the next update should follow after `RETRY_INTERVAL_MS`."""
-        if self.role in (LeaseRole.REQUESTING, LeaseRole.HANDING_OVER):
-            return True
-        has_doubt = self.is_held or any(peer.is_late(now) for peer in self.peers)
-        return has_doubt and self._state.fitness.history.is_retrying
+    def choose_witness_request(self) -> WitnessRequest:
+        """Return what to ask the witness now."""
+        if self._role >= LeaseRole.REQUESTING:
+            return WitnessRequest.HOLD
+        return WitnessRequest.RELEASE if self.seen.witness.response.owner == self.seen.node else WitnessRequest.READ
 
-    def hand_over(self, now: int) -> None:
+    @property
+    def _role(self) -> LeaseRole:
+        if self.is_held:
+            return LeaseRole.HOLDING if self.state is State.HOLDER else LeaseRole.HANDING_OVER
+        if self.state in (State.CANDIDATE, State.CONFIRMING) and self.seen.has_address:
+            return LeaseRole.REQUESTING
+        has_had_outage = self._is_last_holder and self._cut_off_at >= self._released_at
+        return LeaseRole.RESUMING if has_had_outage else LeaseRole.STANDBY
+
+    # -- Events ------------------------------------------------------------------------------------
+
+    def hand_over(self) -> None:
         """Let a peer prepare, and then give up the virtual IP. The lease ends when the address has left."""
-        if self.role == LeaseRole.HOLDING:
-            self.role, self._handover_at = LeaseRole.HANDING_OVER, now
+        self._wants_handover = self.state is State.HOLDER
 
     def force(self, now: int) -> None:
         """Take the lease without any vote, if this node has the virtual IP or gets it within ten seconds."""
         self._forced_at = now
+        self.seen.connectivity.assume_connected()
 
-    def update(self, now: int, has_address: bool) -> None:
-        """Acquire, keep or give up the lease."""
-        if now - self._updated_at >= LEASE_MS:
-            self._on_pause(now)
-        self._updated_at = now
-        if self.is_held:
-            self._update_holder(now, has_address)
-        elif self.is_unconfirmed and any(x.get_claim(self.tag).epoch > self.epoch for x in self.peers):
-            self._give_way(now)
-        if not self.is_held:
-            self._update_standby(now, has_address)
+    def update(self, now: int) -> list[Transition]:
+        """Apply the transitions that are due, and return them."""
+        seen = self.seen
+        may_be_replaced = self._note_pause(now)
+        self._note_peers(now)
+        if not seen.has_address:
+            self._without_address_at = now
+        if seen.is_cut_off(now):
+            self._cut_off_at = now
+        applied: list[Transition] = []
+        while True:
+            self._vote = self._choose_vote(now)
+            self.reason = None if self.is_active else self._find_reason(now)
+            transition = find_transition(self.state, self._find_conditions(now, may_be_replaced))
+            if transition is None or transition in applied:
+                break
+            applied.append(transition)
+            self._apply(transition, now)
+        seen.check_connection_in_doubt(now, self.is_active)
+        seen.accept_shared_silence(now, self.is_active)
+        return applied
 
-    def choose_witness_request(self) -> WitnessRequest:
-        """Return what to ask the witness now."""
-        if self.role >= LeaseRole.REQUESTING:
-            return WitnessRequest.HOLD
-        if self.witness is not None and self.witness.response.owner == self._state.node:
-            return WitnessRequest.RELEASE
-        return WitnessRequest.CHALLENGE if self.obstacle == Obstacle.WITNESS_DENIES else WitnessRequest.READ
+    def _note_pause(self, now: int) -> bool:
+        """Return True if this process has just been paused while a peer was there to take over."""
+        last_update_at, self._updated_at = self._updated_at, now
+        if now - last_update_at < LEASE_MS:
+            return False
+        self._running_since = now
+        return bool(self.seen.list_contacts(last_update_at - STANDBY_LISTENING_MS))
 
-    def _on_pause(self, now: int) -> None:
-        """Distrust what was known before this process stopped running, unless no peer was left to take over."""
-        if self.is_held and not self._list_peers_in_contact(self._updated_at - _SIMULTANEOUS_LOSS_MS):
-            return
-        self._listening_since = self._requested_at = now
-        if self.is_held:
-            self.role, self.is_unconfirmed = LeaseRole.REQUESTING, True
+    def _note_peers(self, now: int) -> None:
+        seen = self.seen
+        if seen.find_last_claim_time() > max(self._released_at, now - LEASE_MS) or not seen.list_successors(now):
+            self._free_since = now
+        if self._is_last_holder and not self.is_active and (self.find_holder(now) or seen.is_address_responding(now)):
+            self._is_last_holder = False
+            self._handover_at = NEVER
+        if not self._is_last_holder and not seen.has_address:
+            self._yields_until = NEVER
 
-    def _update_holder(self, now: int, has_address: bool) -> None:
-        may_hand_over = now >= self._handover_at + _HANDOVER_RETRY_DELAY_MS
-        if not self._state.fitness.is_fit(now):
-            self._fit_holder_since = now
-        if not has_address:
-            self._release(now, LeaseRole.STANDBY)
-        elif self._has_stronger_rival(now):
-            self._give_way(now)
-        elif self._is_cut_off(now):
-            self._release(now, LeaseRole.RESUMING)
-        elif self._has_fitter_peer(now) and may_hand_over:
+    def _apply(self, transition: Transition, now: int) -> None:
+        if self.is_active and transition.target is State.STANDBY:
+            self._released_at = now
+            self._free_since = now
+            # The keepalived of a replaced holder may have displaced the new one.
+            is_yielding = self.state is State.HANDING_OVER or transition.condition is Condition.REPLACED
+            self._yields_until = now + _PREFERENCE_MS if is_yielding else NEVER
+            self._is_last_holder = transition.condition is not Condition.REPLACED
+            self.seen.address_probes = ProbeHistory()
+        elif not self.is_active and transition.target is State.HOLDER:
+            self._is_last_holder = True
+            self.serving_since = now
+        elif transition.target is State.HANDING_OVER:
             self._handover_at = now
-            self._release(now, LeaseRole.STANDBY)
-        elif self.role == LeaseRole.HANDING_OVER:
-            self._continue_handover(now)
-        elif self._state.is_in_maintenance and may_hand_over and self.has_successor(now):
-            self.hand_over(now)
-        elif now >= self._left_lossy_link_at + _LOSSY_HANDOVER_INTERVAL_MS and self._has_peer_with_better_link(now):
-            self._handover_at = self._left_lossy_link_at = now
-            self.role = LeaseRole.HANDING_OVER
+            if self.seen.has_peer_with_less_loss(now):
+                self._lossy_handover_at = now
+        self._wants_handover = False
+        self._trial_delay_ms = _TRIAL_DELAY_MS if self.state is State.TRYING else _FIRST_TRIAL_DELAY_MS
+        self.state = transition.target
+        self._state_since = now
 
-    def _continue_handover(self, now: int) -> None:
-        is_successor_gone = not (self.has_successor(now) or self._is_leaving_lossy_link)
-        if now >= self._handover_at + HANDOVER_TIMEOUT_MS or is_successor_gone:
-            self.role, self.obstacle = LeaseRole.HOLDING, None  # nothing moves the address
-        elif now >= self._handover_at + _HANDOVER_NOTICE_MS:
-            self.obstacle = Obstacle.HANDING_OVER
+    # -- The conditions ----------------------------------------------------------------------------
+
+    def _find_conditions(self, now: int, may_be_replaced: bool) -> set[Condition]:
+        seen = self.seen
+        is_cut_off = seen.is_cut_off(now)
+        if self.is_active:
+            is_true = {
+                Condition.NO_ADDRESS: not seen.has_address,
+                Condition.REPLACED: self._is_replaced(now),
+                Condition.PAUSED: may_be_replaced,
+                Condition.HANDOVER_DUE: self._is_handover_due(now),
+                Condition.HANDOVER_FAILED: self._has_handover_failed(now),
+            }
+        else:
+            is_true = {
+                Condition.MUST_WAIT: self.reason is not None,
+                Condition.FREE: self.reason is None and not is_cut_off,
+                Condition.TRIAL_DUE: self.reason is None and is_cut_off and now >= self._find_trial_time(),
+                Condition.TRIAL_PASSED: self._has_passed_trial(now),
+                Condition.TRIAL_OVER: self._is_trial_over(now),
+            }
+        is_true[Condition.CUT_OFF] = is_cut_off
+        is_true[Condition.ELECTED] = not self.is_held and self._is_elected(now)
+        return {condition for condition in is_true if is_true[condition]}
+
+    def _is_forced(self, now: int) -> bool:
+        return now < self._forced_at + _FORCE_MS
+
+    def _find_reason(self, now: int) -> Reason | None:
+        """Return why this node must not take the virtual IP, or None."""
+        seen = self.seen
+        if self._is_forced(now):
+            return None
+        if seen.is_in_maintenance and not self._is_last_holder:
+            return Reason.MAINTENANCE
+        holders = [peer for peer in seen.peers if seen.get_claim(peer).role == LeaseRole.HOLDING]
+        is_peer_elected = any(
+            x.node == self._vote and seen.get_claim(x).role == LeaseRole.REQUESTING for x in seen.peers
+        )
+        if is_peer_elected or any(now - peer.received_at < CANDIDATE_SILENCE_MS for peer in holders):
+            return Reason.HELD_BY_PEER
+        if self._is_peer_preferred(now):
+            return Reason.LEFT_TO_PEER
+        if not holders and len(seen.list_contacts(now)) == len(seen.peers):
+            return None
+        if seen.is_address_responding(now):
+            return Reason.ADDRESS_RESPONDS
+        if seen.is_peer_renewing_key(now):
+            return Reason.WITNESS_NAMES_PEER
+        is_listening_useful = self.state is not State.TRYING and not seen.is_cut_off(now)
+        return Reason.LISTENING if is_listening_useful and not self._has_listened(now, CANDIDATE_SILENCE_MS) else None
+
+    def _is_peer_preferred(self, now: int) -> bool:
+        """Return True if a free lease is left to a peer for now."""
+        if now < self._yields_until and self._has_successor(now):
+            return True
+        roles = [self.seen.get_claim(peer).role for peer in self.seen.list_successors(now)]
+        is_peer_resuming = LeaseRole.RESUMING in roles and self._role == LeaseRole.STANDBY
+        return now < self._free_since + _PREFERENCE_MS and (is_peer_resuming or self.seen.has_better_peer(now))
+
+    def _has_successor(self, now: int) -> bool:
+        """Return True if a peer could take over. During a handover for packet loss, its silence means nothing."""
+        return bool(self.seen.list_successors(now)) or self._handover_at == self._lossy_handover_at != NEVER
+
+    def _has_listened(self, now: int, silence_ms: int) -> bool:
+        """Return True if no other holder has shown itself for so long, although this node would have noticed one."""
+        seen = self.seen
+        last_sign_at = seen.find_last_sign_of_holder()
+        ready_at = max(last_sign_at + silence_ms, self._running_since + LISTENING_MS)
+        if self._cut_off_at >= last_sign_at + LEASE_MS:
+            ready_at = max(
+                ready_at, self._cut_off_at + (LISTENING_MS if self._is_last_holder else STANDBY_LISTENING_MS)
+            )
+        is_connected = seen.connectivity.is_confirmed_since(max(last_sign_at + OVERDUE_MS, self._running_since))
+        return now >= ready_at and is_connected and (seen.is_address_silent or self.is_active)
+
+    def _choose_vote(self, now: int) -> int:
+        """Return the peer that asks for the lease, or 0. If this node asks too, the lower node ID wins."""
+        seen = self.seen
+        nodes = [x.node for x in seen.list_contacts(now) if seen.get_claim(x).role >= LeaseRole.REQUESTING]
+        if self.is_held or self._is_forced(now):
+            return 0
+        if self._vote in nodes:
+            return self._vote
+        is_rival = self._role == LeaseRole.REQUESTING
+        return min((node for node in nodes if not is_rival or node < seen.node), default=0)
+
+    def _is_elected(self, now: int) -> bool:
+        seen = self.seen
+        if not seen.has_address or self._is_forced(now):
+            return seen.has_address
+        requested_at = max(self._state_since, self._running_since, self._without_address_at + 1)
+        contacts = seen.list_contacts(now)
+        missing = [peer for peer in seen.peers if not peer.has_voted_for(seen.node, seen.tag, requested_at)]
+        if any(peer in missing or seen.get_claim(peer).role == LeaseRole.HANDING_OVER for peer in contacts):
+            return False
+        is_key_free = seen.witness.find_owner(now) in (0, seen.node)
+        return not missing or (is_key_free and self._has_listened(now, TAKEOVER_SILENCE_MS))
+
+    def _find_trial_time(self) -> int:
+        doubt_since = max(self.seen.find_last_sign_of_holder(), self._running_since)
+        return max(self._state_since + self._trial_delay_ms, doubt_since + _FIRST_TRIAL_DELAY_MS)
+
+    def _has_passed_trial(self, now: int) -> bool:
+        """Return True if the connection has lasted so long that a real holder would have taken the address back."""
+        return self.seen.has_address and now >= self.seen.connectivity.lost_at + CANDIDATE_SILENCE_MS
+
+    def _is_trial_over(self, now: int) -> bool:
+        """Return True after a trial without a response, and if the node is back in touch without the address."""
+        if not self.seen.is_alone(now):
+            return True
+        if self.seen.connectivity.is_lost:
+            return now >= max(self._state_since, self._without_address_at) + _TRIAL_MS
+        return not self.seen.has_address
 
     def _held_ms(self, now: int) -> int:
-        """Return for how long this node has held the lease and been fit. Of two holders, the longer one wins."""
-        return _OLDEST_LEASE_MS if now < self._forced_at + FORCE_MS else now - self._fit_holder_since
+        """Return for how long this node has served the phones. Of two holders, the one with the longer time stays."""
+        return _FORCED_HELD_MS if self._is_forced(now) else max(now - self.serving_since, 0)
 
-    def _has_stronger_rival(self, now: int) -> bool:
-        """Return True if a peer or the witness names another holder that takes precedence."""
-        for peer in self.peers:
-            if self._role_of(peer) >= LeaseRole.HOLDING and peer.received_at > self._acquired_at:
+    def _is_replaced(self, now: int) -> bool:
+        seen = self.seen
+        if self.state is State.CONFIRMING:
+            is_outdated = self._vote != 0 or any(seen.get_claim(peer).epoch > self.epoch for peer in seen.peers)
+            return not self._is_forced(now) and (is_outdated or seen.is_peer_renewing_key(now))
+        for peer in seen.peers:
+            claim = seen.get_claim(peer)
+            if claim.role >= LeaseRole.HOLDING and peer.received_at > max(self._state_since, now - LEASE_MS):
                 # Each node overestimates its own lead by the delay of the other's message.
-                lead_ms = self._held_ms(peer.received_at) - peer.get_claim(self.tag).held_ms
-                is_tie = abs(lead_ms) < RENEWAL_INTERVAL_MS
-                if now - peer.received_at < LEASE_MS and (peer.node < self._state.node if is_tie else lead_ms < 0):
+                lead_ms = self._held_ms(peer.received_at) - claim.held_ms
+                if peer.node < seen.node if abs(lead_ms) < RENEWAL_INTERVAL_MS else lead_ms < 0:
                     return True
-        if self.witness is None or self._list_peers_in_contact(now) or now < self._forced_at + FORCE_MS:
+        is_old_key_expired = (
+            seen.witness.response.sent_at > self._state_since + WITNESS_KEY_TTL_MS + RENEWAL_INTERVAL_MS
+        )
+        return seen.is_alone(now) and is_old_key_expired and seen.is_peer_renewing_key(now) and not self._is_forced(now)
+
+    def _is_handover_due(self, now: int) -> bool:
+        seen = self.seen
+        if not seen.list_successors(now):
             return False
-        response = self.witness.response
-        is_renewed = response.sent_at > self._acquired_at + WITNESS_KEY_TTL_MS + RENEWAL_INTERVAL_MS
-        return is_renewed and self.witness.is_in_contact(now) and response.owner not in (0, self._state.node)
+        may_retry = now >= self._handover_at + _HANDOVER_RETRY_DELAY_MS
+        if self._wants_handover or (seen.is_in_maintenance and may_retry):
+            return True
+        if seen.has_better_peer(now) and not self._is_forced(now):
+            return may_retry or seen.connectivity.is_lost
+        return now >= self._lossy_handover_at + _LOSSY_HANDOVER_INTERVAL_MS and seen.has_peer_with_less_loss(now)
 
-    def _is_cut_off(self, now: int) -> bool:
-        """Return True if this node has lost its router together with a peer, which may be taking over.
-
-        A node whose peers were gone before, or that still reaches other machines, keeps serving.
-        """
-        fitness = self._state.fitness
-        if not fitness.is_unfit(now) or self._list_peers_in_contact(now):
-            return False
-        if self.witness is not None and self.witness.is_in_contact(now):
-            return self.witness.response.is_challenged
-        was_alone = not self._list_peers_in_contact(fitness.history.silent_since - _SIMULTANEOUS_LOSS_MS)
-        return not (was_alone or fitness.reaches_sip_peer)
-
-    def _release(self, now: int, role: LeaseRole) -> None:
-        self.role, self.is_unconfirmed, self._free_since, self._released_at = role, False, now, now
-        if self.address_probes is not None:
-            self.address_probes = ProbeHistory()
-
-    def _give_way(self, now: int) -> None:
-        self._release(now, LeaseRole.STANDBY)
-        self._replaced_at, self.is_last_holder = now, False
+    def _has_handover_failed(self, now: int) -> bool:
+        """Return True if the successor is gone, or if nothing moves the address."""
+        return not self._has_successor(now) or now >= self._state_since + _HANDOVER_TIMEOUT_MS

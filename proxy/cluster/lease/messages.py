@@ -2,36 +2,60 @@
 
     u64  the sender's monotonic clock
     u64  that field of the last LEASE frame that the sender has received from the recipient; 0 if there is none
-    u8   flags: 1 this frame responds to one, 2 available, 4 the witness is unreachable, 8 the router misses no probes
-    u8   the method with which the sender probes its router
-    u32  age of the router's last response, and u32 age of the first one since an outage; both all ones if it is silent
+    u8   flags: 1 this frame responds to one, 2 available, 4 the witness is unreachable, 8 unused
+    u8, u32, u32  the first claim's link report as version 1.2 reads it: the reach, or the expected reach if nothing
+         responds; and the two ages, which are all ones if nothing responds
     u8   number of claims; each: u64 tag epoch, u64 milliseconds held, u16 vote, u8 role, u8 name length, name
+    since version 1.3, for each claim: u8 reach, u8 expected reach, u32 response age, u32 reach age, u8 address flags
 
 Later versions may append fields.
 """
 
 from __future__ import annotations
 
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from struct import Struct, error
 from typing import Final, NamedTuple
 
 from proxy.errors import BadClusterFrame
 
-NO_ROUTER_RESPONSE: Final = 0xFFFF_FFFF
+_NO_RESPONSE: Final = 0xFFFF_FFFF
+_BEST_KNOWN_REACH: Final = 2
 _HEADER: Final = Struct("<QQBBIIB")
 _CLAIM: Final = Struct("<QQHBB")
-_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS, _IS_LOSSLESS = 1, 2, 4, 8
+_LINK_REPORT: Final = Struct("<BBIIB")
+_IS_RESPONSE: Final = 1
+_IS_AVAILABLE: Final = 2
+_HAS_LOST_WITNESS: Final = 4
 
 
 class LeaseRole(IntEnum):
-    """A node's relation to one lease. The numbers are sent to peers."""
+    """What peers need to know of a node's `State`. The numbers are sent."""
 
     STANDBY = 0
     RESUMING = 1  # a standby that has lost the lease to an outage, and that no peer has replaced
     REQUESTING = 2  # it has the virtual IP, and waits for votes
     HOLDING = 3
     HANDING_OVER = 4  # it still holds the lease, but a peer may prepare to take the virtual IP
+
+
+class AddressProbe(IntFlag):
+    """What a standby's probes of the virtual IP show. The numbers are sent."""
+
+    NOTHING = 0
+    RESPONDS = 1
+    MISSED = 2  # a probe has just gone without a response
+    LOSSY = 4  # that keeps happening, although the standby's other probes get their responses
+
+
+class LinkReport(NamedTuple):
+    """A node's connection through the interface of one virtual IP. The first two fields are `Reach` numbers."""
+
+    reach: int = 0
+    expected: int = 0
+    response_age_ms: int = 0
+    reach_age_ms: int = 0  # for how long `reach` has been the same
+    address: int = AddressProbe.NOTHING
 
 
 class Claim(NamedTuple):
@@ -41,49 +65,81 @@ class Claim(NamedTuple):
     vote: int = 0
     held_ms: int = 0
     epoch: int = 0  # of the sharing tag
+    link: LinkReport = LinkReport()
 
 
 class LeaseMessage(NamedTuple):
-    """A node's claims by tag name, and what its peer needs in order to weigh them."""
+    """A node's claims by tag name."""
 
     sent_at: int
     echoed_sent_at: int
     claims: dict[str, Claim]
     is_response: bool = False
     is_available: bool = True  # False in maintenance, and while the server stops
-    has_lost_witness: bool = False
-    is_lossless: bool = False
-    probe_method: int = 0
-    router_response_age_ms: int = NO_ROUTER_RESPONSE
-    router_reachable_ms: int = NO_ROUTER_RESPONSE
+    has_lost_witness: bool = False  # only version 1.2 reads this
 
     def encode(self) -> bytes:
         """Serialize the message into the body of a frame."""
-        flags = (
-            _IS_RESPONSE * self.is_response
-            | _IS_AVAILABLE * self.is_available
-            | _HAS_LOST_WITNESS * self.has_lost_witness
-            | _IS_LOSSLESS * self.is_lossless
-        )
-        router = self.probe_method, self.router_response_age_ms, self.router_reachable_ms
-        parts = [_HEADER.pack(self.sent_at, self.echoed_sent_at, flags, *router, len(self.claims))]
+        is_set = {
+            _IS_RESPONSE: self.is_response,
+            _IS_AVAILABLE: self.is_available,
+            _HAS_LOST_WITNESS: self.has_lost_witness,
+        }
+        flags = sum(bit for bit in is_set if is_set[bit])
+        links = [_limit_ages(claim.link) for claim in self.claims.values()]
+        first_link = _to_header_fields(links[0] if links else LinkReport())
+        parts = [_HEADER.pack(self.sent_at, self.echoed_sent_at, flags, *first_link, len(self.claims))]
         for name, claim in self.claims.items():
             parts += _CLAIM.pack(claim.epoch, claim.held_ms, claim.vote, claim.role, len(name)), name.encode()
+        parts += (_LINK_REPORT.pack(*link) for link in links)
         return b"".join(parts)
 
     @classmethod
     def decode(cls, body: bytes) -> LeaseMessage:
         """Parse the body of a frame; raise `BadClusterFrame` if it is truncated."""
-        claims, offset = {}, _HEADER.size
         try:
-            sent_at, echoed_sent_at, flags, *router, count = _HEADER.unpack_from(body)
-            for _ in range(count):
-                epoch, held_ms, vote, role, length = _CLAIM.unpack_from(body, offset)
-                offset += _CLAIM.size + length
-                claims[body[offset - length : offset].decode("ascii", "replace")] = Claim(role, vote, held_ms, epoch)
+            sent_at, echoed_sent_at, flags, *link_fields, count = _HEADER.unpack_from(body)
+            claims = _decode_claims(body, count, _from_header_fields(*link_fields))
         except error:
-            offset = len(body) + 1
-        if offset > len(body):
-            raise BadClusterFrame("truncated lease message")
-        booleans = [bool(flags & bit) for bit in (_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS, _IS_LOSSLESS)]
-        return cls(sent_at, echoed_sent_at, claims, *booleans, *router)
+            raise BadClusterFrame("truncated lease message") from None
+        booleans = [bool(flags & bit) for bit in (_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS)]
+        return cls(sent_at, echoed_sent_at, claims, *booleans)
+
+
+def _decode_claims(body: bytes, count: int, header_link: LinkReport) -> dict[str, Claim]:
+    claims = {}
+    offset = _HEADER.size
+    for _ in range(count):
+        epoch, held_ms, vote, role, length = _CLAIM.unpack_from(body, offset)
+        offset += _CLAIM.size + length
+        claims[body[offset - length : offset].decode("ascii", "replace")] = Claim(
+            role, vote, held_ms, epoch, header_link
+        )
+    if offset > len(body):
+        raise error("truncated name")
+    if offset == len(body):  # from version 1.2
+        return claims
+    for index, name in enumerate(claims):
+        link = LinkReport(*_LINK_REPORT.unpack_from(body, offset + index * _LINK_REPORT.size))
+        claims[name] = claims[name]._replace(link=link._replace(reach=min(link.reach, _BEST_KNOWN_REACH)))
+    return claims
+
+
+def _limit_ages(link: LinkReport) -> LinkReport:
+    return link._replace(
+        response_age_ms=min(link.response_age_ms, _NO_RESPONSE - 1),
+        reach_age_ms=min(link.reach_age_ms, _NO_RESPONSE - 1),
+    )
+
+
+def _to_header_fields(link: LinkReport) -> tuple[int, int, int]:
+    if not link.reach:
+        return link.expected, _NO_RESPONSE, _NO_RESPONSE
+    return link.reach, link.response_age_ms, link.reach_age_ms
+
+
+def _from_header_fields(reach: int, response_age_ms: int, reach_age_ms: int) -> LinkReport:
+    reach = min(reach, _BEST_KNOWN_REACH)
+    if reach_age_ms == _NO_RESPONSE:
+        return LinkReport(expected=reach)
+    return LinkReport(reach, reach, response_age_ms, reach_age_ms)

@@ -7,17 +7,10 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from proxy.cluster.lease.messages import Claim, LeaseMessage
-from proxy.cluster.lease.timing import (
-    CANDIDATE_SILENCE_MS,
-    LEASE_MS,
-    NEVER,
-    RENEWAL_INTERVAL_MS,
-    RETRY_INTERVAL_MS,
-    TAKEOVER_SILENCE_MS,
-)
+from proxy.cluster.lease.timing import CANDIDATE_SILENCE_MS, LEASE_MS, NEVER, RENEWAL_INTERVAL_MS
 
 WITNESS_KEY_TTL_MS: Final = LEASE_MS + 100
-_WITNESS_LOST_AFTER_MS: Final = 1_000
+_WITNESS_ABSENT_AFTER_MS: Final = 800
 _NO_CLAIM: Final = Claim()
 
 
@@ -40,10 +33,6 @@ class PeerVoter:
         """Return True if messages have recently passed in both directions."""
         return now - self.confirmed_at < LEASE_MS
 
-    def is_late(self, now: int) -> bool:
-        """Return True if the peer's next message is overdue."""
-        return now - self.received_at >= RENEWAL_INTERVAL_MS + RETRY_INTERVAL_MS or not self.is_in_contact(now)
-
     def get_claim(self, tag: str) -> Claim:
         """Return the peer's latest claim for a lease; that of a standby if it has made none."""
         return _NO_CLAIM if self.message is None else self.message.claims.get(tag, _NO_CLAIM)
@@ -63,7 +52,6 @@ class WitnessRequest(StrEnum):
 
     READ = "read"
     HOLD = "hold"  # set or renew the key, unless it is another node's
-    CHALLENGE = "challenge"  # tell the key's owner that a fit node cannot reach it
     RELEASE = "release"
 
 
@@ -73,36 +61,34 @@ class WitnessResponse(NamedTuple):
     sent_at: int = NEVER
     owner: int = 0  # a node ID, or 0 if the key has expired
     ttl_ms: int = 0
-    is_challenged: bool = False
 
 
 class WitnessVoter:
-    """The witness's latest response for one lease."""
+    """The witness's latest response for one lease. A witness that is silent, or not configured, names no holder."""
 
     def __init__(self) -> None:
         self.response = WitnessResponse()
-        self.is_refusing = False  # its machine responds, but the service is of no use to any node
-        self._responsive_since = NEVER
+        self._received_at = NEVER
 
     def on_response(self, response: WitnessResponse, now: int) -> None:
         """Store a response."""
-        if not self.is_in_contact(now):
-            self._responsive_since = now
-        self.response, self.is_refusing = response, False
+        self.response = response
+        self._received_at = now
 
-    def is_in_contact(self, now: int) -> bool:
-        """Return True if the witness has responded to a recent request."""
-        return now - self.response.sent_at < LEASE_MS
+    def is_responding(self, now: int) -> bool:
+        """Return True if a response has arrived recently."""
+        return now - self._received_at < _WITNESS_ABSENT_AFTER_MS
 
-    def is_lost(self, now: int) -> bool:
-        """Return True if the witness has not responded for a second."""
-        return now - self.response.sent_at >= _WITNESS_LOST_AFTER_MS
+    @property
+    def is_fast(self) -> bool:
+        """True if the latest response was there when the next request was due, which is when it is collected."""
+        return self._received_at - self.response.sent_at < CANDIDATE_SILENCE_MS - RENEWAL_INTERVAL_MS // 2
 
-    def is_key_free_for(self, node: int, now: int) -> bool:
-        """Return True if no other node renews the key.
+    def find_owner(self, now: int) -> int:
+        """Return the node whose key has not expired, or 0."""
+        return self.response.owner if self.is_responding(now) else 0
 
-        A witness that has just returned may have lost the key, so its owner first gets time to set it again.
-        """
-        if not self.is_in_contact(now) or now - self._responsive_since < TAKEOVER_SILENCE_MS:
-            return False
-        return self.response.owner in (0, node) or self.response.ttl_ms <= WITNESS_KEY_TTL_MS - CANDIDATE_SILENCE_MS
+    def find_renewing_owner(self, now: int) -> int:
+        """Return the node that keeps renewing the key, or 0. A slow witness hides the age of the last renewal."""
+        renewal_age_ms = WITNESS_KEY_TTL_MS - self.response.ttl_ms + now - self._received_at
+        return 0 if self.is_fast and renewal_age_ms >= CANDIDATE_SILENCE_MS else self.find_owner(now)

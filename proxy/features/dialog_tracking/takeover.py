@@ -62,7 +62,7 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
-from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
@@ -231,12 +231,9 @@ class CallSetupFailover:
 
     def _may_responses_miss_this_node(self) -> bool:
         """Return True if SIP responses may not be reaching this node. That is so in a split brain,
-        or if its cluster peers are unreachable and it receives no SIP traffic.
+        or if it is isolated.
         """
-        return (
-            self.dialog_store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-            or self.dialog_store.is_split_brain()
-        )
+        return self.dialog_store.is_isolated() or self.dialog_store.is_split_brain()
 
     # -- taking calls over ------------------------------------------------------------------------
 
@@ -273,7 +270,7 @@ class CallSetupFailover:
         # A late heartbeat is not an outage, and must not trigger a scan of the table.
         self.peer_replication_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
         now = self.worker.now
-        if self.peer_replication_state == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC:
+        if self.dialog_store.is_isolated():
             self.network_outage_started_at = min(self.network_outage_started_at, now)
         elif self.network_outage_started_at < inf:
             if now - self.network_outage_started_at >= _LONG_OUTAGE_THRESHOLD_S:

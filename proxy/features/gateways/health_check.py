@@ -16,7 +16,6 @@ from proxy.features.gateways.results import (
 )
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
-from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.address import Address
 from proxy.transaction.timers import TimerOwner
 
@@ -89,11 +88,7 @@ class _GatewayProbe(TimerOwner):
         if status == STATUS_UNAVAILABLE and request.addresses and request.client_transaction is None:
             return  # this node could not send it, as at the transaction limit
         dialogs = self.worker.dialog_tracker
-        if (
-            not is_alive
-            and dialogs is not None
-            and dialogs.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-        ):
+        if not is_alive and dialogs is not None and dialogs.store.is_isolated():
             return  # the fault may be on this node, and its peers would adopt the result
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:

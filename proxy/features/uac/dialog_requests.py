@@ -106,7 +106,7 @@ class InDialogSender(ByeSender):
             self.send_pending_byes(dialog)  # for one leg of a forked call
         reason = reason_to_end_call_now(call, self.worker.wall, self.timer_settings)
         is_unresponsive = reason in TIMEOUT_END_REASONS and not dialog.has_flag(FLAG_END_REQUESTED)
-        if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
+        if is_unresponsive and not self.tracker.store.may_trust_silence(dialog.sharing_tag, dialog.created_ms):
             return  # the peer may have received the ACK or the session refresh
         if is_unresponsive and is_hanging_up:
             return
@@ -332,10 +332,14 @@ class InDialogSender(ByeSender):
         store = self.tracker.store
         if dialog.sharing_tag_epoch() != sent_epoch:
             return
-        if store.peer_replication_state() != PEERS_IN_SYNC and (
-            status != STATUS_NO_SUCH_DIALOG or not self._on_481_while_peer_unreachable(dialog, to_caller)
+        if status != STATUS_NO_SUCH_DIALOG:
+            sent_at_ms = store.wall_ms - int(self.worker.transaction_layer.transaction_timeout_s * 1_000)
+            if not store.may_trust_silence(dialog.sharing_tag, sent_at_ms):
+                return  # the peer may have received the response
+        elif store.peer_replication_state() != PEERS_IN_SYNC and not self._on_481_while_peer_unreachable(
+            dialog, to_caller
         ):
-            return  # the peer may have received the response, or may know why the dialog is gone
+            return  # the peer may know why the dialog is gone
         if not [observer for observer in self.observers if observer.on_party_lost(dialog.party(party))]:
             self.end_call(dialog, reason)
 

@@ -25,7 +25,7 @@ from tests.simulation.nodes.__main__ import TMPFS_DIR
 from tests.simulation.nodes.faults import Steps
 from tests.simulation.nodes.keepalived import start_keepalived
 from tests.simulation.nodes.link_faults import NODE_FAULTS, Inject, reboot_switch, restart_witness, switch_off
-from tests.simulation.nodes.network import KEEPALIVE_PHONE, Network
+from tests.simulation.nodes.network import Network
 from tests.simulation.nodes.service_monitor import (
     MAX_OUTAGE_AFTER_ANY_FAULTS_S,
     MAX_OUTAGE_AFTER_ONE_FAULT_S,
@@ -33,10 +33,8 @@ from tests.simulation.nodes.service_monitor import (
 )
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
-from tests.support.cluster.simulated_node import SimulatedNode, to_sockaddr
+from tests.support.cluster.simulated_node import SimulatedNode
 
-_KEEPALIVE: Final = bytes.fromhex("000100002112a442") + bytes(12)  # a STUN Binding request
-_KEEPALIVE_INTERVAL_S: Final = 0.5
 _MAX_ARP_PACKETS_PER_S: Final = 15  # the default limit of dynamic ARP inspection
 _WARM_UP_S: Final = 4.0
 _RECOVERY_S: Final = 4.0
@@ -97,7 +95,9 @@ class Fault(NamedTuple):
 _NODE_FAULTS: Final = {**NODE_FAULTS, "power": _power_off, "firewall": _close_firewall}
 FAULTS: Final = {
     "none": Fault(switch_off()),
-    **{f"{node}-{name}": Fault(inject, node) for node in ("active", "standby") for name, inject in _NODE_FAULTS.items()},
+    **{
+        f"{node}-{name}": Fault(inject, node) for node in ("active", "standby") for name, inject in _NODE_FAULTS.items()
+    },
     "active-rack": Fault(_lose_rack, "active", is_single=False),
     "standby-rack": Fault(_lose_rack, "standby", is_single=False, stops_holder=True),
     "active-hypervisor": Fault(_lose_hypervisor, "active"),
@@ -152,13 +152,6 @@ def _start_fault(network: Network, steps: Iterator[float], running: set[Iterator
         network.scheduler.call_later(seconds, _start_fault, network, steps, running)
 
 
-def _send_keepalives(network: Network) -> None:
-    node = network.routes[0]
-    if node.has_address and network.is_router_up and network.public_links[node.number].incoming:
-        node.receive_datagram(to_sockaddr(KEEPALIVE_PHONE), _KEEPALIVE)
-    network.scheduler.call_later(_KEEPALIVE_INTERVAL_S, _send_keepalives, network)
-
-
 def _inject_faults(trial: Trial, simulation: Simulation) -> None:
     """Start the faults at the same time or within seconds, and wait until they have ended."""
     network, scheduler, running = simulation.network, simulation.network.scheduler, set[Iterator[float]]()
@@ -208,7 +201,7 @@ def run_trial(trial: Trial, machine: Machine, directory: Path, is_tracing: bool)
         node.start()
     scheduler.run_until(1.0)
     start_keepalived(network, 0.15)
-    _send_keepalives(network)
+    network.send_keepalives()
     monitor = ServiceMonitor(network)
     scheduler.run_until(_WARM_UP_S + network.random.random())
     _inject_faults(trial, simulation)
@@ -236,12 +229,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", nargs="*", help="a number or FIRST-LAST")
     parser.add_argument("--pairs", action="store_true", help="each fault on each network")
-    parser.add_argument("--only", default="", help="only the trials whose description contains this text")
+    parser.add_argument(
+        "--only", action="append", default=[], help="only the trials whose description contains this text"
+    )
     parser.add_argument("--trace", action="store_true", help="print the logs")
     options, machine = parser.parse_args(), Machine()
     bounds = [[int(number) for number in text.split("-")] for text in options.seeds]
     trials = [Trial.from_seed(seed) for each in bounds for seed in range(each[0], each[-1] + 1)]
-    trials = [trial for trial in trials + (_list_pairs() if options.pairs else []) if options.only in str(trial)]
+    trials += _list_pairs() if options.pairs else []
+    trials = [trial for trial in trials if all(text in str(trial) for text in options.only)]
     failed_count, longest_s = 0, {"single_fault": 0.0, "several_faults": 0.0}
     gc.freeze()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from enum import Enum
+from math import inf
 from typing import Final
 
+from loadtests.nodes.keepalived import SHIPPED_CONFIG_PATH
 from tests.simulation.nodes.network import Network
 from tests.support.cluster.simulated_node import SimulatedNode
 
 _POLL_INTERVAL_S: Final = 0.05  # of `sipherd health --watch`
-_GARP_INTERVAL_S: Final = 1.0
+_SETTINGS: Final = dict(re.findall(r"(?m)^ *(garp_\w+) (\d+)", SHIPPED_CONFIG_PATH.read_text()))
 _State = Enum("_State", "FAULT BACKUP MASTER")
 
 
@@ -22,12 +25,14 @@ class Keepalived:
         self.is_running = True
         self._priority = self._read_priority()
         self._state = _State.MASTER if node.has_address else _State.BACKUP
-        self._timer_at = self._garp_at = network.scheduler.now + self._master_down_s() * (not node.has_address)
+        self._timer_at = network.scheduler.now + self._master_down_s() * (not node.has_address)
+        self._refresh_at = network.scheduler.now  # of the next gratuitous ARP
+        self._repeat_at = inf  # of the second burst of them
         network.scheduler.call_later(0, self._poll)
 
     def _read_priority(self) -> int:
         """Return 0 for a fault."""
-        return {0: 110, 2: 100}.get(self._node.read_watched_health(), 0)
+        return max(100 + self._node.read_vrrp_priority(), 0)
 
     def _master_down_s(self, missed_adverts: int = 3) -> float:
         return self._advert_interval_s * (missed_adverts + (256 - self._priority) / 256)
@@ -43,8 +48,11 @@ class Keepalived:
             self._enter(_State.MASTER)  # with the old priority after a freeze
             self._timer_at = now + self._advert_interval_s - _POLL_INTERVAL_S / 2
             self._advertise(self._priority)
-        if self._state is _State.MASTER and now >= self._garp_at:
-            self._garp_at = now + _GARP_INTERVAL_S
+        if self._state is _State.MASTER and now >= self._repeat_at:
+            self._repeat_at = inf
+            self._announce("garp_master_repeat")
+        if self._state is _State.MASTER and now >= self._refresh_at:
+            self._refresh_at = now + int(_SETTINGS["garp_master_refresh"])
             self._network.announce_address(self._node)
         self._priority = self._read_priority()
         if not self._priority:
@@ -56,10 +64,18 @@ class Keepalived:
 
     def _enter(self, state: _State) -> None:
         if state is not self._state:
-            self._state, self._garp_at = state, 0.0
+            self._state = state
             self._timer_at = self._network.scheduler.now + self._master_down_s()
             if self._node.has_address != (state is _State.MASTER):
                 self._network.set_address(self._node, state is _State.MASTER)
+            if state is _State.MASTER:
+                self._announce("garp_master_repeat")
+                self._repeat_at = self._network.scheduler.now + int(_SETTINGS["garp_master_delay"])
+                self._refresh_at = self._network.scheduler.now + int(_SETTINGS["garp_master_refresh"])
+
+    def _announce(self, count_setting: str) -> None:
+        for _ in range(int(_SETTINGS[count_setting])):
+            self._network.announce_address(self._node)
 
     def _advertise(self, priority: int) -> None:
         if self._network.is_vrrp_allowed and self._network.passes_between(self._node, self.peer._node):
@@ -74,7 +90,8 @@ class Keepalived:
         elif self._state is _State.MASTER and (priority, number) > (self._priority, self._node.number):
             self._enter(_State.BACKUP)
         elif self._state is _State.MASTER:
-            self._garp_at = 0.0
+            self._announce("garp_lower_prio_repeat")
+            self._repeat_at = now + int(_SETTINGS["garp_lower_prio_delay"])
 
 
 def start_keepalived(network: Network, advert_interval_s: float) -> dict[SimulatedNode, Keepalived]:

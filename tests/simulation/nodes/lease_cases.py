@@ -17,9 +17,10 @@ from typing import Final
 
 import orjson
 
-from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+from proxy.shm.verdicts import Verdict, read_verdict
 from tests.simulation.nodes.__main__ import TMPFS_DIR
 from tests.simulation.nodes.keepalived import start_keepalived
+from tests.simulation.nodes.service_monitor import ServiceMonitor
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
 from tests.support.cluster.simulated_node import CLUSTERER, SimulatedNode
@@ -145,31 +146,53 @@ def takeover_with_stopped_witness(pair: Pair) -> None:
 
 
 def witness_lost_with_the_peer(pair: Pair) -> None:
-    """The standby cannot tell this from a partition, so it takes over only when the operator says so."""
     pair.first.kill()
     pair.network.is_witness_reachable = False
-    pair.wait(5)
-    pair.expect(None if pair.scenario.has_witness else pair.second)
-    pair.command(pair.second, "activate", tag="vip")
-    pair.expect(pair.second, 1)
-    pair.expect_no_change(11)
+    pair.expect(pair.second, 1.25 if pair.scenario.router_probes else 5)
+    pair.expect_no_change(6)
 
 
 def witness_restarts_in_a_partition(pair: Pair) -> None:
-    witness = pair.network.machine.witness
-    pair.network.can_nodes_reach_each_other = not pair.scenario.has_witness
+    """Both nodes may serve while the witness is silent, but only one does once it is back."""
+    if not pair.scenario.has_witness:
+        return
+    pair.network.can_nodes_reach_each_other = False
     pair.expect_no_change(2)
-    pair.network.is_witness_reachable, witness.keys = False, {}
-    pair.expect_no_change(2)
+    pair.network.is_witness_reachable = False
+    pair.network.machine.witness.keys = {}
+    pair.wait(3)
     pair.network.is_witness_reachable = True
-    pair.expect_no_change(2)
+    pair.wait(2)
+    assert sum(node.is_acting and node.has_address for node in pair.network.nodes) == 1
+    pair.expect_no_change(3)
 
 
 def deaf_standby_reboots(pair: Pair) -> None:
-    if pair.scenario.router_probes:
-        pair.network.set_links(pair.second, 1, 0)
-        pair.reboot(pair.second)
-        pair.expect_no_change(8)
+    """It tries the address now and then, which must disturb neither the holder nor, for long, the traffic."""
+    if not pair.scenario.router_probes:
+        return
+    pair.network.set_links(pair.second, 1, 0)
+    pair.reboot(pair.second)
+    monitor = ServiceMonitor(pair.network)
+    pair.wait(16)
+    assert len(pair.network.address_changes) == 1 + 2 * 2, "the first holder, and two trials"
+    assert (monitor.overlaps, monitor.idle_times[pair.first]) == ([], [])
+    assert monitor.longest_outage_s <= 0.2
+
+
+def nothing_responds_but_the_phones(pair: Pair) -> None:
+    """The trial finds the phones. Without them, the operator's word is enough."""
+    pair.first.kill()
+    pair.silence_voters()
+    pair.network.do_gateways_respond = False
+    if pair.scenario.has_witness:
+        pair.wait(3)
+        pair.command(pair.second, "activate", tag="vip")
+        pair.expect(pair.second, 1)
+    else:
+        pair.network.send_keepalives()
+        pair.expect(pair.second, 6)
+    pair.expect_no_change(11)
 
 
 def standby_boots_behind_a_firewall(pair: Pair) -> None:
@@ -235,6 +258,22 @@ def maintenance(pair: Pair) -> None:
     pair.expect(pair.first, 1)
 
 
+def outage_is_reported(pair: Pair) -> None:
+    def read_outages() -> list[str]:
+        return orjson.loads(pair.second.tables.cluster_status.read())["outages"]
+
+    pair.command(pair.second, "maintenance", status=True)
+    pair.wait(7)
+    assert read_outages() == []
+    pair.first.kill()
+    pair.wait(7)
+    remedy = "run `sipherd cluster maintenance off`"
+    assert read_outages() == [f"no node serves 192.0.2.100: this node is in maintenance; {remedy}"], read_outages()
+    pair.command(pair.second, "maintenance", status=False)
+    pair.expect(pair.second, 1)
+    assert read_outages() == []
+
+
 def maintenance_of_the_last_node(pair: Pair) -> None:
     pair.second.kill()
     pair.wait(1)
@@ -249,8 +288,8 @@ def anycast_router(pair: Pair) -> None:
 
     def expect_cut_off(*nodes: SimulatedNode) -> None:
         pair.wait(6)
-        states = {node: node.tables.cluster_state.peer_sync_state() for node in pair.network.nodes}
-        assert [x for x in states if states[x] == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC] == [*nodes], states.values()
+        states = {node: read_verdict(node.tables.cluster_state, b"").verdict for node in pair.network.nodes}
+        assert [x for x in states if states[x] is Verdict.ISOLATED] == [*nodes], states.values()
 
     pair.network.set_links(pair.first, 0, 0, is_public_only=True)
     expect_cut_off(*[pair.first] * bool(pair.scenario.router_probes))
@@ -266,6 +305,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(power_failure, slow_clusterer, short_pause, last_node_goes_on, all_voters_fail_at_once, last_node_boots),
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
+        *(nothing_responds_but_the_phones, outage_is_reported),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
     )

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from tests.simulation.nodes.faults import SYNC_S, Faults, Steps
 from tests.simulation.nodes.keepalived import start_keepalived
 from tests.simulation.nodes.network import Network
+from tests.simulation.nodes.service_monitor import MAX_OUTAGE_AFTER_ONE_FAULT_S, ServiceMonitor
 from tests.support.cluster.simulated_node import SimulatedNode
 
 MAX_SILENCE_S: Final = 2.5  # after a fault of the active node
@@ -103,7 +104,8 @@ def run_link_fault(fault: LinkFault, faults: Faults) -> Steps:
     advert_interval_s = network.random.choice((0.15, 0.25))  # a pair that began with 1.1 has the second
     first, second = start_keepalived(network, advert_interval_s).values()
     yield 0.3
-    started_at, changes = scheduler.now, len(network.address_changes)
+    started_at = scheduler.now
+    monitor = ServiceMonitor(network)
     if fault.hits_active_node:
         faults.cut_replication(faults.active)
     inject = partial(fault.inject, network, faults.active if fault.hits_active_node else faults.standby)
@@ -115,9 +117,10 @@ def run_link_fault(fault: LinkFault, faults: Faults) -> Steps:
     network.trace("* the fault has ended")
     yield SYNC_S
     yield SYNC_S
-    first.is_running = second.is_running = False
-    if not fault.hits_active_node and len(network.address_changes) > changes:
-        faults.problems.append("the virtual IP has moved")
+    first.is_running = second.is_running = monitor.is_running = False
+    faults.problems += monitor.find_outages(MAX_OUTAGE_AFTER_ONE_FAULT_S)
+    if not fault.hits_active_node and monitor.idle_times[faults.active]:
+        faults.problems.append("the holder has lost the virtual IP")
     if fault.inject is reboot_switch and not faults.active.has_address:
         faults.problems.append("the standby has taken over from a working node")
     faults.active, faults.standby = sorted(network.nodes, key=lambda node: not node.has_address)

@@ -136,8 +136,9 @@ def test_call_whose_invite_both_nodes_have_forwarded_gets_audio_and_later_calls_
 @pytest.mark.parametrize(("fault", "violation"), [("standby-deaf", "two nodes act"), ("active-deaf", "silent")])
 def test_simulation_fails_if_the_address_is_the_right_to_act(simulate, fault, violation):
     without_votes = """from proxy.cluster.lease.lease import Lease
-Lease._find_obstacle = Lease._is_cut_off = Lease._has_stronger_rival = lambda *_: None
-Lease._has_all_votes = lambda *_: True"""
+from proxy.cluster.lease.observations import Observations
+Lease._find_reason = Lease._is_replaced = Observations.is_cut_off = lambda *_: None
+Lease._is_elected = lambda lease, _: lease.seen.has_address"""
     result = simulate("0-1", "--short", f"--faults={fault}", before=without_votes)
     assert f": {violation}" in result.stdout, result.stdout + result.stderr
 
@@ -145,6 +146,25 @@ Lease._has_all_votes = lambda *_: True"""
 def test_the_right_node_holds_the_lease(simulate):
     result = simulate(*sized([], full=["--all"]), module="lease_cases")
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_some_node_serves_on_ordinary_networks(simulate):
+    result = simulate("--pairs", f"0-{sized(19, full=499)}", module="availability")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("sabotage", "trials", "violation"),
+    [
+        ("Observations.is_address_silent = False", "'active-power'", "no node serves"),
+        ("Observations.is_cut_off = lambda *_: False", "'active-mute'", "two nodes act"),
+        ("Observations.is_cut_off = Observations.is_alone", "'no-cluster-link'", "the holder has lost the address"),
+    ],
+)
+def test_each_rule_of_the_lease_is_judged(simulate, sabotage, trials, violation):
+    before = f"from proxy.cluster.lease.observations import Observations\n{sabotage}"
+    result = simulate("--pairs", "--only", trials, "--only", "'plain'", before=before, module="availability")
+    assert f": {violation}" in result.stdout, result.stdout + result.stderr
 
 
 def test_manual_has_current_feature_table():

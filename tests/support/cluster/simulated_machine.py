@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -31,13 +31,13 @@ from tests.support.cluster.simulated_voters import (
 )
 from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
-from workers.clusterer.lease import keeper, router_watch, sockets
+from workers.clusterer.lease import keeper, network_watch, sockets, targets
 from workers.notifier import process as notifier
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.lease_wait import PeriodicTick, wait_for_lease_after_pauses
 from workers.storage import cold_standby
 from workers.storage import process as storage
-from workers.system.kernel_addresses import LocalAddressTable
+from workers.system.kernel_addresses import IpAddress
 from workers.system.kernel_routes import KernelRoute
 from workers.tables import dialogs as dialog_files
 from workers.tables import persistent, shared_files
@@ -49,6 +49,7 @@ EPOCH_S: Final = 1_800_000_000  # the wall time at which a simulation starts
 TABLE_CAPACITY: Final = 128
 _ROUTER: Final = ip_address("192.0.2.1")
 _OFFICE_ROUTER: Final = ip_address("10.9.0.1")
+_NETWORK_BEHIND_ROUTER: Final = ip_network("203.0.113.0/25")  # the gateways and the witness
 UPTIME_S: Final = 1_000  # the monotonic time at which a simulation starts
 
 
@@ -150,20 +151,40 @@ class Machine:
         """Return the replacements for the clusterer's probes and its witness."""
 
         def open_probe(target: str) -> Callable[..., SimulatedProbe]:
-            return lambda *to: SimulatedProbe(partial(self.node.probe, "office" if _OFFICE_ROUTER in to else target))
+            return lambda *_: SimulatedProbe(partial(self.node.probe, target))
 
-        def find_route(_address: object) -> KernelRoute:
-            return KernelRoute(2, None, _OFFICE_ROUTER) if self.node.has_office_network() else KernelRoute(1, None, _ROUTER)
+        def open_tcp_probe(_interface: int, host: IpAddress, _port: int, source: IpAddress) -> SimulatedProbe:
+            is_virtual = source in self.node.config.cluster.virtual_ips.values()
+            target = "office" if host == _OFFICE_ROUTER else "TCP from the virtual IP" if is_virtual else "TCP"
+            return SimulatedProbe(partial(self.node.probe, target))
+
+        def query_route(host: IpAddress, source: IpAddress | None = None) -> KernelRoute:
+            """With an office network, only static routes lead to the phones' side."""
+            if self.node.has_office_network() and host not in _NETWORK_BEHIND_ROUTER:
+                return KernelRoute(2, source, _OFFICE_ROUTER)
+            return KernelRoute(1, source, _ROUTER)
+
+        def read_addresses() -> SimpleNamespace:
+            own = ip_address(self.node.config.cluster.bind.host)
+            return SimpleNamespace(
+                list_all_addresses=lambda: [own],
+                network_of_address=lambda _: ip_network((own, 24), strict=False),
+                interface_index_of_address=lambda _: 1,
+            )
 
         def open_witness(_url: str, node: int) -> SimulatedWitnessClient:
             return SimulatedWitnessClient(self, node, partial(self.node.probe, "witness"))
 
         return {
-            router_watch: {
-                "find_route_to_phones": find_route,
-                "read_local_addresses": LocalAddressTable,
+            targets: {
+                "read_local_addresses": read_addresses,
+                "query_kernel_route": query_route,
+                "list_routers": lambda *_: [_ROUTER],
                 "list_neighbours": lambda *_: [],
-                "TcpProbe": open_probe("TCP"),
+                "_RESOLVER_FILES": (),
+            },
+            network_watch: {
+                "TcpProbe": open_tcp_probe,
                 "ArpProbe": open_probe("ARP"),
                 "OptionsProbe": open_probe("SIP"),
             },

@@ -30,7 +30,8 @@ from proxy.sip.address import Address, parse_address
 from proxy.storage import queries
 from tests.support.cluster.simulated_machine import Crash, Machine
 from workers.clusterer.process import ClustererProcess
-from workers.control.health import HealthStatus
+from workers.control.election import PRIORITY_IF_NOT_SERVING
+from workers.control.health import HealthCheckResult, HealthStatus, apply_lease
 from workers.notifier import process as notifier
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
@@ -241,15 +242,16 @@ class SimulatedNode:
         is_active = any(state.is_sharing_tag_active_here(tag.encode()) for tag in self.config.cluster.virtual_ips)
         return is_active and not 0 < state.lease_deadline_ms() < self._machine.monotonic() * 1_000
 
-    def read_watched_health(self) -> int:
-        """Return the status that `sipherd health --watch` would report, as far as the cluster decides it."""
+    def read_vrrp_priority(self) -> int:
+        """Return what tell-keepalived would write, as far as the cluster decides it."""
         if self.tables is None or not (page := self.tables.cluster_status.read()):
-            return HealthStatus.NOT_SERVING
+            return PRIORITY_IF_NOT_SERVING
         if page != self._health[0]:
             status = orjson.loads(page)
             peers = [peer for each in status["clusters"] for peer in each["status"]["peers"]]
-            health = HealthStatus.SERVING if all(peer["next_hop"] for peer in peers) else HealthStatus.NOT_SYNCED
-            self._health = page, 5 if any(status.get("address_obstacles", {}).values()) else health
+            has_lost_peer = not all(peer["next_hop"] for peer in peers)
+            health = HealthCheckResult(HealthStatus.SERVING, "", cluster_status=status, has_own_problem=has_lost_peer)
+            self._health = page, apply_lease(health, None, may_try=True).priority
         return self._health[1]
 
     def send_to_clusterer(self, message: bytes) -> None:

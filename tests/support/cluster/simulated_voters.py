@@ -58,15 +58,13 @@ class SimulatedWitness:
 
     def execute(self, key: str, request: WitnessRequest, node: int, now: int) -> WitnessResponse:
         self.keys = {name: entry for name, entry in self.keys.items() if entry[1] > now}
-        owner, challenge = self.keys.get(key, (node, 0))[0], f"{key}:challenge"
+        owner = self.keys.get(key, (node, 0))[0]
         if request == WitnessRequest.HOLD and owner == node:
             self.keys[key] = node, now + WITNESS_KEY_TTL_MS
         elif request == WitnessRequest.RELEASE and owner == node:
             self.keys.pop(key, None)
-        elif request == WitnessRequest.CHALLENGE and owner != node:
-            self.keys[challenge] = owner, now + WITNESS_KEY_TTL_MS
         owner, expires_at = self.keys.get(key, (0, now))
-        return WitnessResponse(now, owner, ceil(expires_at - now), self.keys.get(challenge, (0, 0))[0] == node)
+        return WitnessResponse(now, owner, ceil(expires_at - now))
 
 
 class SimulatedWitnessClient:
@@ -78,7 +76,7 @@ class SimulatedWitnessClient:
         self._responses: dict[str, WitnessResponse] = {}
         self._is_busy = False
         self._server, self._pid = machine.node, machine.pid
-        self.error, self.is_refusing = "", False
+        self.error = ""
         self.address = ip_address("203.0.113.50")
 
     def send(self, requests: Mapping[str, WitnessRequest]) -> None:
@@ -89,12 +87,14 @@ class SimulatedWitnessClient:
     def take_response(self, key: str) -> WitnessResponse | None:
         return self._responses.pop(key, None)
 
+    def close(self) -> None:
+        pass
+
     def _send_waiting_requests(self) -> None:
         requests, self._waiting_requests = self._waiting_requests, {}
         self._is_busy = False
         if not requests or self._pid not in self._server.pids.values() or (delay_s := self._exchange()) is None:
             return
-        self.is_refusing = not self._machine.witness.is_running
         if self._machine.witness.is_running:
             self._is_busy = True
             self._machine.scheduler.call_later(delay_s / 2, self._execute, requests, monotonic_ms(), delay_s)

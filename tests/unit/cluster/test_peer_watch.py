@@ -6,7 +6,7 @@ import pytest
 
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_watch import DialogReplicationMonitor
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
 WAIT_S = 20
@@ -18,15 +18,13 @@ class WatchedPair(ManualCluster):
     def __init__(self) -> None:
         super().__init__()
         self.watch = DialogReplicationMonitor(self.clusters[2], WAIT_S * 1_000)
-        self.messages = 0
         assert self.after(9) == PEERS_IN_SYNC
 
-    def after(self, seconds: int, messages: int = 0) -> int:
-        """Return the state after some time, in each second of which SIP messages may arrive."""
+    def after(self, seconds: int, is_isolated: bool = False) -> int:
+        """Return the state after some time."""
         for _ in range(seconds):
             self.run(1_000, 50)
-            self.messages += messages
-            state = self.watch.evaluate_sync_state(self.now, self.messages)
+            state = self.watch.evaluate_sync_state(self.now, is_isolated)
         return state
 
     def cut(self) -> None:
@@ -38,9 +36,9 @@ def pair() -> WatchedPair:
     return WatchedPair()
 
 
-def test_node_with_traffic_gives_up_waiting(pair):
+def test_node_gives_up_waiting(pair):
     pair.cut()
-    assert [pair.after(seconds, 1) for seconds in (3, WAIT_S - 3, 3)] == [
+    assert [pair.after(seconds) for seconds in (3, WAIT_S - 3, 3)] == [
         PEERS_RESYNC_PENDING,
         PEERS_RESYNC_PENDING,
         PEERS_IN_SYNC,
@@ -52,26 +50,32 @@ def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
     """The virtual IP may move that soon."""
     pair.cut()
     pair.run(700)
-    assert pair.watch.evaluate_sync_state(pair.now, 0) == PEERS_IN_SYNC
+    assert pair.watch.evaluate_sync_state(pair.now, False) == PEERS_IN_SYNC
     assert pair.watch.is_any_peer_heartbeat_late(pair.now)
     pair.frame_filter = deliver_all
     assert (pair.after(1), pair.watch.is_any_peer_heartbeat_late(pair.now)) == (PEERS_IN_SYNC, False)
 
 
-def test_node_without_traffic_waits_until_some_arrives(pair):
+def test_wait_does_not_run_while_the_node_is_isolated(pair):
     pair.cut()
-    assert pair.after(2 * WAIT_S) == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
-    assert [pair.after(1, 1), pair.after(WAIT_S - 2), pair.after(2)] == [
-        PEERS_RESYNC_PENDING,
-        PEERS_RESYNC_PENDING,
-        PEERS_IN_SYNC,
-    ]
+    assert pair.after(2 * WAIT_S, is_isolated=True) == PEERS_RESYNC_PENDING
+    assert [pair.after(WAIT_S - 1), pair.after(2)] == [PEERS_RESYNC_PENDING, PEERS_IN_SYNC]
+
+
+def test_peer_that_comes_and_goes_does_not_restart_the_wait(pair):
+    pair.cut()
+    pair.put(1, b"missed")
+    pair.after(WAIT_S - 6)
+    pair.frame_filter = lambda _source, _target, frame: frame.kind != FrameKind.DATA
+    assert pair.after(3) == PEERS_RESYNC_PENDING
+    pair.cut()
+    assert pair.after(6) == PEERS_IN_SYNC
 
 
 def test_returning_peer_is_awaited_until_its_changes_have_arrived(pair):
     pair.cut()
     pair.put(1, b"missed")
-    assert pair.after(WAIT_S + 3, 1) == PEERS_IN_SYNC
+    assert pair.after(WAIT_S + 3) == PEERS_IN_SYNC
     pair.frame_filter = lambda _source, _target, frame: frame.kind != FrameKind.DATA
     assert (pair.after(4), pair.has_record(2, b"missed")) == (PEERS_RESYNC_PENDING, False)
     pair.frame_filter = deliver_all

@@ -36,6 +36,7 @@ from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, 
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.call_messages import WALL_MS, invite, response
+from tests.support.cluster.peer_states import set_peer_state
 from workers.control.commands.dialog_base import mark_dialog_for_termination
 
 CODEC = DialogCodec()
@@ -270,7 +271,7 @@ def test_pair_repeats_a_dialog_id_only_in_one_takeover(untagged, state, outage_m
     for tracker, now_ms in ((untagged.one, WALL_MS), (untagged.two, WALL_MS + later_ms)):
         store = tracker.store
         store.rules = DialogTrackingSettings(node_id=store.rules.node_id, replicated=True)
-        store.set_time(now_ms), store.cluster.set_peer_sync_state(state)
+        store.set_time(now_ms), set_peer_state(store.cluster, state)
         DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(now_ms - outage_ms, 0, 0)
         ids.add((call := tracker.create(invite(), b"s:1")).did)
         call.on_failure(486)

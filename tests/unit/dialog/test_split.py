@@ -25,13 +25,13 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
     SharedClusterState,
 )
 from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import KEY, WALL_MS, Node
+from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
 
 BOOT_S = 1_000.0  # the monotonic clock at `WALL_MS`
 
@@ -88,13 +88,13 @@ class Pair:
         self.is_split = True
         for node, state in zip(self.nodes, states or (PEERS_RESYNC_PENDING,) * 2, strict=True):
             node.page.set_sharing_tag_state(b"vip", 1, True)
-            node.page.set_peer_sync_state(state)
+            set_peer_state(node.page, state)
 
     def heal(self, active: int = 1, seconds: int = 0) -> None:
         self.is_split = False
         for node in self.nodes:
             node.page.set_sharing_tag_state(b"vip", 2, node.number == active)
-            node.page.set_peer_sync_state(PEERS_IN_SYNC)
+            set_peer_state(node.page, PEERS_IN_SYNC)
             node.set_time(self.seconds)
         self.wait(seconds)
 
@@ -200,7 +200,7 @@ def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     if is_answered:
         pair.answer(pair.one)
         pair.wait(1)
-    pair.split(PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    pair.split(PEERS_RESYNC_PENDING, NODE_ISOLATED)
     pair.wait(25)
     assert pair.two.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.PING_TIMEOUT, 0)
     pair.wait(10)
@@ -268,7 +268,7 @@ def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     pair.answer(pair.one)
     pair.wait(12)
     pair.hang_up(pair.two, False) if guess == "answer" else pair.time_out(pair.two)
-    pair.two.page.set_peer_sync_state(PEERS_IN_SYNC)  # it gives up waiting
+    set_peer_state(pair.two.page, PEERS_IN_SYNC)  # it gives up waiting
     pair.wait(8)
     pair.heal(1, 3)
     if guess == "end":

@@ -7,7 +7,7 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import ClusterFrame
-from proxy.cluster.lease.messages import Claim, LeaseMessage, LeaseRole
+from proxy.cluster.lease.messages import AddressProbe, Claim, LeaseMessage, LeaseRole
 from proxy.cluster.lease.timing import NEVER, RENEWAL_INTERVAL_MS, RETRY_INTERVAL_MS
 from proxy.cluster.lease.voters import PeerVoter
 from proxy.cluster.link import PeerLink
@@ -44,7 +44,8 @@ class LeaseExchange:
 
     def send(self, now: int, message: LeaseMessage) -> int:
         """Send this node's message to the peers that should get it now. Return when the next one is due."""
-        state = [(claim.role, claim.vote) for claim in message.claims.values()], message.is_available
+        claims = [(x.role, x.vote, x.link.reach, x.link.address & AddressProbe.MISSED) for x in message.claims.values()]
+        state = claims, message.is_available
         is_news = state != self._sent_state or now >= self._next_send_at
         for node, peer in self.peers.items():
             if node not in self.old_peers and (is_news or node in self._awaiting_response):

@@ -9,8 +9,9 @@ import errno
 import select
 import socket
 import struct
+from abc import ABC, abstractmethod
 from collections import deque
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from proxy.cluster.lease.timing import PROBE_TIMEOUT_MS
@@ -18,11 +19,11 @@ from workers.settings.value_types import Endpoint
 from workers.system import kernel_routes
 from workers.system.kernel_addresses import IpAddress
 
-_DISCARD_PORT: Final = 9
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER
 _MAX_RESPONSES_PER_READ: Final = 32
 _STUN_BINDING_REQUEST: Final = struct.Struct("!HHI4xQ")  # RFC 5389 §6; the transaction ID holds the time
 _STUN_MAGIC_COOKIE: Final = 0x2112A442
+_DNS_QUERY: Final = bytes.fromhex("0000 0000 0001 0000 0000 0000  00 0006 0001")  # the root's SOA, without recursion
 _ARP_UNICAST_PERIOD_MS: Final = 1_000
 _OPTIONS: Final = (
     "OPTIONS sip:{target} SIP/2.0\r\nVia: SIP/2.0/UDP {local};rport;branch=z9hG4bK-lease{now}\r\nMax-Forwards: 70\r\n"
@@ -36,24 +37,26 @@ def _open_socket(address: IpAddress, kind: int) -> socket.socket:
 
 
 class TcpProbe:
-    """Connects to a router's discard port, and takes its RST as the response. A ping would need a privilege."""
+    """Connects to a port, and takes a RST as the response too. A ping would need a privilege."""
 
-    def __init__(self, interface_index: int, router: IpAddress) -> None:
-        self._router = router
-        self._destination = (str(router), _DISCARD_PORT, *[0, interface_index] * (router.version == 6))
+    def __init__(self, interface_index: int, host: IpAddress, port: int, source: IpAddress | None) -> None:
+        self._host = host
+        self._source = source
+        self._destination = (str(host), port) if host.version == 4 else (str(host), port, 0, interface_index)
         self._connections: deque[tuple[int, socket.socket]] = deque()
 
     def send(self, now: int) -> None:
         """Send a SYN. Old probes are abandoned, because the response to a retransmitted SYN would be misdated."""
         while self._connections and now - self._connections[0][0] >= PROBE_TIMEOUT_MS:
             self._connections.popleft()[1].close()
-        with suppress(OSError):
-            connection = _open_socket(self._router, socket.SOCK_STREAM)
+        with suppress(OSError), ExitStack() as on_failure:
+            connection = on_failure.enter_context(_open_socket(self._host, socket.SOCK_STREAM))
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            if self._source is not None:
+                connection.bind((str(self._source), 0))
             if connection.connect_ex(self._destination) == errno.EINPROGRESS:
                 self._connections.append((now, connection))
-            else:
-                connection.close()
+                on_failure.pop_all()
 
     def collect(self) -> list[int]:
         """Return the probes that were accepted or rejected since the last call."""
@@ -143,23 +146,26 @@ class StunProbe:
         return responses
 
 
-class OptionsProbe:
-    """Sends OPTIONS to another machine. Any response counts, including ICMP "port unreachable"."""
+class _DatagramProbe(ABC):
+    """Sends a request over UDP. Any response counts, including ICMP "port unreachable"."""
 
-    def __init__(self, address: IpAddress, port: int, source: IpAddress) -> None:
+    def __init__(self, address: IpAddress, port: int, source: IpAddress | None) -> None:
         self._destination = str(address), port
         self._socket = _open_socket(address, socket.SOCK_DGRAM)
         self._sent_at = 0
-        with suppress(OSError):  # a carrier may admit only the virtual IP
-            self._socket.bind((str(source), 0))
+        if source is not None:
+            with suppress(OSError):
+                self._socket.bind((str(source), 0))
+
+    @abstractmethod
+    def _build_request(self, now: int) -> bytes: ...
 
     def send(self, now: int) -> None:
         """Send a request."""
         self._sent_at = now
         with suppress(OSError):
             self._socket.connect(self._destination)
-            local, target = Endpoint(*self._socket.getsockname()[:2]), Endpoint(*self._destination)
-            self._socket.send(_OPTIONS.format(target=target, local=local, now=now).encode())
+            self._socket.send(self._build_request(now))
 
     def collect(self) -> list[int]:
         """Return the latest probe if anything has come back since the last call."""
@@ -172,3 +178,18 @@ class OptionsProbe:
     def close(self) -> None:
         """Close the socket."""
         self._socket.close()
+
+
+class OptionsProbe(_DatagramProbe):
+    """Sends OPTIONS to a gateway or a neighbour."""
+
+    def _build_request(self, now: int) -> bytes:
+        local = Endpoint(*self._socket.getsockname()[:2])
+        return _OPTIONS.format(target=Endpoint(*self._destination), local=local, now=now).encode()
+
+
+class DnsProbe(_DatagramProbe):
+    """Sends a name server a query that it can answer or reject without asking another."""
+
+    def _build_request(self, now: int) -> bytes:
+        return _DNS_QUERY

@@ -5,17 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from proxy.cluster.lease.lease import Lease
-from proxy.cluster.lease.messages import NO_ROUTER_RESPONSE
+from proxy.cluster.lease.connectivity import Reach
+from proxy.cluster.lease.messages import AddressProbe
+from proxy.cluster.lease.table import Reason, State
 from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.lease.tag_lease import TagLease
+from workers.clusterer.node_report import MAINTENANCE_FAULT
+from workers.runtime.readiness_problems import NodeFault, ProblemKind
 
+_UNSERVED_AFTER_MS: Final = 5_000  # longer than a start, or a failover with Pacemaker
 _GUARANTEE_TEXTS: Final = {
     "witness": "The witness decides if the nodes cannot reach each other.",
     "router": "A node that is cut off does not serve. Two that reach their router, but not each other, both do.",
-    "peer": "The router does not respond to probes, so a node that is cut off may take over.",
+    "peer": "Nothing responds to a node's probes, so one that is cut off may take over: set [cluster] probe_hosts.",
     "none": "A peer runs a version without leases, and serves whenever it has the virtual IP.",
 }
+_ARP_ONLY_TEXT: Final = (
+    " Only ARP gets a response, so a node does not notice if its own firewall cuts it off: set [cluster] probe_hosts."
+)
+_UNPROBED_ADDRESS_TEXT: Final = (
+    " The standby gets no response from the virtual IP over UDP, so it takes over if VRRP and the cluster link fail."
+)
 
 
 def describe_leases(keeper: LeaseKeeper, now: int) -> list[dict[str, Any]]:
@@ -23,48 +33,94 @@ def describe_leases(keeper: LeaseKeeper, now: int) -> list[dict[str, Any]]:
     return [
         {
             "tag": each.name,
+            "address": str(each.address),
+            "lease_state": each.lease.state,
+            "verdict": each.verdict.verdict.name.lower(),
             "holder": each.lease.find_holder(now),
             "is_held": each.lease.is_held,
+            "is_served": not describe_outage(each, now),
             "may_have_address": each.lease.may_have_address,
-            "reason": each.lease.obstacle or "",
+            "reason": describe_reason(each, now),
+            "responses": each.seen.connectivity.reach.name.lower().replace("_", " "),
             "guarantee": (guarantee := _find_guarantee(keeper, each, now)),
-            "guarantee_text": _GUARANTEE_TEXTS[guarantee],
+            "guarantee_text": _GUARANTEE_TEXTS[guarantee] + _describe_gaps(each, guarantee, now),
         }
         for each in keeper.leases.values()
     ]
 
 
-def find_lease_faults(keeper: LeaseKeeper, now: int) -> Iterator[str]:
+def describe_reason(tag_lease: TagLease, now: int) -> str:
+    """Return why this node does not hold a lease, or is giving it up; otherwise ""."""
+    lease = tag_lease.lease
+    if lease.is_held:
+        return "" if lease.may_have_address else "this node is handing over to a peer"
+    if lease.reason is not None:
+        return lease.reason.value
+    if tag_lease.seen.is_cut_off(now):
+        return "this node gets no response from any other machine"
+    return "this node is waiting for votes" if tag_lease.seen.has_address else "this node does not have the virtual IP"
+
+
+def describe_outage(tag_lease: TagLease, now: int) -> str:
+    """Return why no node seems to serve a virtual IP, and what to do; "" if one does, or did a moment ago."""
+    if now - tag_lease.served_at < _UNSERVED_AFTER_MS or tag_lease.lease.reason is Reason.HELD_BY_PEER:
+        return ""
+    if tag_lease.lease.reason is Reason.MAINTENANCE:
+        remedy = "run `sipherd cluster maintenance off`"
+    elif tag_lease.lease.state is State.CANDIDATE and not tag_lease.seen.has_address:
+        remedy = "run `systemctl restart keepalived sipherd-health`, or see `crm status`"
+    else:
+        remedy = f"if the other node is down, run `sipherd ctl clusterer_shtag_set_active {tag_lease.name}`"
+    return f"no node serves {tag_lease.address}: {describe_reason(tag_lease, now)}; {remedy}"
+
+
+def find_lease_faults(keeper: LeaseKeeper, now: int) -> Iterator[NodeFault]:
     """Yield the reasons why this node could not take over, or would do so without a safeguard."""
-    if keeper.state.is_in_maintenance:
-        yield "maintenance is on"
-    if keeper.state.fitness.is_unfit(now):
-        yield "the router does not respond"
-    if keeper.witness is not None and any(_has_lost_witness(x.lease, now) for x in keeper.leases.values()):
-        yield f"the witness does not respond: {keeper.witness.error or 'timeout'}"
-    for each in keeper.leases.values():
-        if each.has_address and each.lease.find_holder(now) not in (0, keeper.state.node):
-            yield f"the virtual IP {each.address} is assigned without the lease: check sipherd-health.service"
+    leases = keeper.leases.values()
+    if keeper.is_in_maintenance:
+        yield MAINTENANCE_FAULT
+    if any(each.seen.connectivity.is_lost for each in leases):
+        yield NodeFault(ProblemKind.LEASE, "the router does not respond")
+    if keeper.witness is not None and not all(each.seen.witness.is_responding(now) for each in leases):
+        yield NodeFault(ProblemKind.WITNESS, f"the witness does not respond: {keeper.witness.error or 'timeout'}")
+    for each in leases:
+        if each.seen.has_address and each.lease.find_holder(now) not in (0, each.seen.node):
+            text = f"the virtual IP {each.address} is assigned without the lease: check sipherd-health.service"
+            yield NodeFault(ProblemKind.LEASE, text)
 
 
 def list_ineligible_peers(keeper: LeaseKeeper) -> set[int]:
-    """Return the peers that could not take over, because they are in maintenance or get no response from the router."""
+    """Return the peers that could not take over, because they are in maintenance or their probes get no response."""
     messages = {x.node: x.message for each in keeper.exchanges.values() for x in each.peers.values() if x.message}
     return {
         node
         for node, message in messages.items()
-        if not message.is_available or (message.probe_method and message.router_reachable_ms == NO_ROUTER_RESPONSE)
+        if not message.is_available or any(x.link.reach < x.link.expected for x in message.claims.values())
     }
-
-
-def _has_lost_witness(lease: Lease, now: int) -> bool:
-    return lease.witness is None or lease.witness.is_lost(now)
 
 
 def _find_guarantee(keeper: LeaseKeeper, tag_lease: TagLease, now: int) -> str:
     if keeper.exchanges[tag_lease.cluster.settings.cluster].old_peers:
         return "none"
-    if not _has_lost_witness(tag_lease.lease, now):
+    messages = [peer.message for peer in tag_lease.seen.list_contacts(now) if peer.message is not None]
+    if tag_lease.seen.witness.is_responding(now) and not any(message.has_lost_witness for message in messages):
         return "witness"
-    methods = [peer.message.probe_method for peer in tag_lease.lease.peers if peer.message is not None]
-    return "router" if keeper.state.fitness.method and all(methods) else "peer"
+    return "router" if _find_least_reach(tag_lease, now) else "peer"
+
+
+def _find_least_reach(tag_lease: TagLease, now: int) -> int:
+    seen = tag_lease.seen
+    return min([seen.connectivity.reach, *(seen.get_claim(peer).link.reach for peer in seen.list_contacts(now))])
+
+
+def _describe_gaps(tag_lease: TagLease, guarantee: str, now: int) -> str:
+    """Return the exceptions to a guarantee that follow from probes without a response."""
+    seen = tag_lease.seen
+    text = _ARP_ONLY_TEXT if _find_least_reach(tag_lease, now) == Reach.LINK else ""
+    contacts = seen.list_contacts(now)
+    if tag_lease.lease.is_held:
+        is_probed = any(seen.get_claim(peer).link.address & AddressProbe.RESPONDS for peer in contacts)
+    else:
+        is_probed = seen.is_address_responding(now)
+    is_gap = guarantee in ("router", "peer") and contacts and tag_lease.lease.find_holder(now) and not is_probed
+    return text + (_UNPROBED_ADDRESS_TEXT if is_gap else "")

@@ -7,16 +7,29 @@ from ipaddress import ip_address
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
+from proxy.cluster.lease.comparison import has_just_missed_probe
 from proxy.cluster.lease.lease import Lease
-from proxy.cluster.lease.state import NodeState
-from proxy.cluster.lease.timing import NEVER, RENEWAL_INTERVAL_MS, TAKEOVER_SILENCE_MS
+from proxy.cluster.lease.observations import Observations
+from proxy.cluster.lease.table import State, Transition
+from proxy.cluster.lease.timing import (
+    NEVER,
+    OVERDUE_MS,
+    RENEWAL_INTERVAL_MS,
+    RETRY_INTERVAL_MS,
+    STANDBY_LISTENING_MS,
+    TAKEOVER_SILENCE_MS,
+)
 from proxy.cluster.lease.voters import PeerVoter
+from proxy.cluster.verdict import VerdictTracker
+from proxy.shm.verdicts import Verdict
+from workers.clusterer.lease.network_watch import NetworkWatch
 from workers.clusterer.lease.sockets import StunProbe
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.health_problems import LeaseRank
 from workers.settings.sections import Config
 from workers.system.kernel_addresses import IpAddress
 
-_IDLE_PROBE_INTERVAL_MS: Final = 1_000  # keeps the ARP entry of the virtual IP ready
+_SLOW_PROBE_INTERVAL_MS: Final = 1_000  # of a virtual IP that does not respond, although its holder is in contact
 
 
 def _open_address_probe(config: Config, address: IpAddress) -> StunProbe | None:
@@ -34,67 +47,109 @@ class TagLease:
         context: ChildProcessContext,
         cluster: Cluster,
         name: str,
-        address: IpAddress,
-        state: NodeState,
+        network: NetworkWatch,
         peers: Collection[PeerVoter],
         now: int,
     ) -> None:
-        self.cluster, self.name, self.address, self._log = cluster, name, address, context.log
+        self.cluster = cluster
+        self.name = name
+        self.address = context.config.cluster.virtual_ips[name]
+        self.network = network
+        self.witness_key = f"sipherd:lease:{cluster.settings.secret_fingerprint[:6].hex()}:{name}:{self.address}"
+        self._log = context.log
+        self._probe = _open_address_probe(context.config, self.address)
+        self.seen = Observations(name, context.config.node.id, peers, network.connectivity, self._probe is not None)
         tags = cluster.sharing_tags
-        self.lease = Lease(name, state, peers, now, tags.get(name).activation_epoch * tags.is_active(name))
-        self.witness_key = f"sipherd:lease:{cluster.settings.secret_fingerprint[:6].hex()}:{name}:{address}"
-        self.has_address = False
-        self._probe = _open_address_probe(context.config, address)
-        if self._probe is None:
-            self.lease.address_probes = None
+        self.lease = Lease(self.seen, now, tags.get(name).activation_epoch if tags.is_active(name) else 0)
+        self.verdict = VerdictTracker(now)
+        self.rank = LeaseRank.ELIGIBLE if self.lease.is_active else LeaseRank.DENIED
+        self.served_at = now  # when some node last seemed to serve the address
+        self._alone_at = NEVER
         self._contested_since = NEVER
 
     def update(self, now: int, wall_ms: int, has_address: bool) -> bool:
         """Update the lease and the tag. Return True if the tag or the right to its address has changed."""
-        lease, history = self.lease, self.lease.address_probes
-        before = self.cluster.sharing_tags.get(self.name), lease.may_have_address
-        if self._probe is not None and history is not None:
-            for sent_at in self._probe.collect():
-                history.on_response(sent_at)
-        if has_address != self.has_address:
-            self.has_address = has_address
+        lease, seen = self.lease, self.seen
+        before = self.cluster.sharing_tags.get(self.name), self.rank
+        for sent_at in self._probe.collect() if self._probe is not None else ():
+            seen.address_probes.on_response(sent_at)
+        if has_address != seen.has_address:
+            seen.has_address = has_address
             log = self._log.notice if has_address else self._log.warning
             log("virtual IP acquired" if has_address else "virtual IP lost", address=self.address, tag=self.name)
         was_held = lease.is_held
-        lease.update(now, has_address)
-        if lease.is_held:
-            if not (self.cluster.sharing_tags.is_active(self.name) or (was_held and self._awaits_rival_claim(now))):
-                self._log.notice("lease acquired", tag=self.name)
-                lease.epoch, self._contested_since = self.cluster.activate_sharing_tag(self.name, now, wall_ms), NEVER
-        elif not lease.is_unconfirmed and self.cluster.sharing_tags.is_active(self.name):
-            self._log.warning("lease lost", tag=self.name, reason=lease.obstacle)
+        self._weigh_evidence(now)
+        for transition in lease.update(now):
+            self._on_transition(transition, now, wall_ms)
+        is_tag_active = self.cluster.sharing_tags.is_active(self.name)
+        if lease.is_held and not is_tag_active and not (was_held and self._awaits_rival_claim(now)):
+            self._log.notice("lease acquired", tag=self.name)
+            lease.epoch = self.cluster.activate_sharing_tag(self.name, now, wall_ms)
+            self._contested_since = NEVER
+        if lease.find_holder(now) or seen.is_address_responding(now) or seen.is_peer_renewing_key(now):
+            self.served_at = now
+        self.rank = self._find_rank(now)
+        return before != (self.cluster.sharing_tags.get(self.name), self.rank)
+
+    def _weigh_evidence(self, now: int) -> None:
+        """Note what shows that the phones' traffic comes to this node, other than that traffic itself."""
+        seen = self.seen
+        is_key_owner = seen.witness.find_owner(now) == seen.node and seen.connectivity.has_link(now)
+        if is_key_owner or self.network.address_confirmed_at == now:
+            self.verdict.on_evidence(now)
+        if self.verdict.verdict is Verdict.ISOLATED:
+            self.lease.serving_since = now
+
+    def _on_transition(self, transition: Transition, now: int, wall_ms: int) -> None:
+        self._log.info("lease state changed", tag=self.name, state=transition.target, reason=transition.condition)
+        if transition.target is State.TRYING:
+            self._log.warning("trying the virtual IP", tag=self.name, reason="no node seems to serve it")
+        elif transition.target is State.STANDBY and self.cluster.sharing_tags.is_active(self.name):
+            self._log.warning("lease lost", tag=self.name, reason=transition.condition)
             self.cluster.deactivate_sharing_tag(self.name, now, wall_ms)
-        return before != (self.cluster.sharing_tags.get(self.name), lease.may_have_address)
+
+    def _find_rank(self, now: int) -> LeaseRank:
+        """Return this node's standing in keepalived's election.
+
+        A holder that has replaced a silent peer must outrank the last priority of that peer, which may only be paused.
+        """
+        if self.seen.is_alone(now):
+            self._alone_at = now
+        if not self.lease.may_have_address:
+            return LeaseRank.LEAVING if self.lease.is_held else LeaseRank.DENIED
+        if self.lease.state is State.TRYING:
+            return LeaseRank.TRYING
+        has_traffic = self.lease.state is State.HOLDER and self.verdict.verdict is not Verdict.ISOLATED
+        return LeaseRank.SOLE if has_traffic and now < self._alone_at + STANDBY_LISTENING_MS else LeaseRank.ELIGIBLE
 
     def send_probe(self, now: int) -> int:
-        """Probe the virtual IP if that is due. Return when this must be called again."""
-        history = self.lease.address_probes
-        if self._probe is None or history is None or self.lease.is_held:
-            return now + _IDLE_PROBE_INTERVAL_MS
-        if not any(peer.is_late(now) for peer in self.lease.peers):
-            if now >= history.sent_at + _IDLE_PROBE_INTERVAL_MS and self.lease.find_holder(now):
-                self._send_probe(now)
-            return now + _IDLE_PROBE_INTERVAL_MS
-        if now >= history.next_probe_at(RENEWAL_INTERVAL_MS):
-            self._send_probe(now)
-        return history.next_probe_at(RENEWAL_INTERVAL_MS)
+        """Probe the virtual IP if that is due. Return when the lease must be updated next."""
+        seen, history = self.seen, self.seen.address_probes
+        if self.lease.is_active:
+            is_urgent = self.lease.state is not State.HOLDER
+            deadlines = [peer.confirmed_at + OVERDUE_MS for peer in seen.peers]
+        else:
+            is_urgent = (self.lease.state is not State.STANDBY and seen.has_address) or has_just_missed_probe(history)
+            deadlines = [seen.find_last_sign_of_holder() + OVERDUE_MS]
+            is_urgent = is_urgent or deadlines[0] <= now < deadlines[0] + TAKEOVER_SILENCE_MS
+        if self._probe is not None and not self.lease.is_active and now >= history.sent_at + self._probe_interval(now):
+            history.on_sent(now)
+            if not seen.has_address:  # it would not leave this machine
+                self._probe.send(now)
+            is_urgent = is_urgent or has_just_missed_probe(history)
+        return min([now + (RETRY_INTERVAL_MS if is_urgent else OVERDUE_MS), *(x for x in deadlines if x > now)])
 
-    def _send_probe(self, now: int) -> None:
-        assert self._probe is not None
-        assert self.lease.address_probes is not None
-        self.lease.address_probes.on_sent(now)
-        if not self.has_address:  # it would not leave this machine
-            self._probe.send(now)
+    def _probe_interval(self, now: int) -> int:
+        history = self.seen.address_probes
+        if history.pending_count == 1 or has_just_missed_probe(history):
+            return RETRY_INTERVAL_MS
+        is_blocked = history.pending_count > 0 and self.lease.find_holder(now) != 0
+        return _SLOW_PROBE_INTERVAL_MS if is_blocked else RENEWAL_INTERVAL_MS - RETRY_INTERVAL_MS
 
     def _awaits_rival_claim(self, now: int) -> bool:
         """Return True while a peer's heartbeat shows that it has activated the tag, but its claim has yet to arrive."""
         tag = self.cluster.sharing_tags.get(self.name)
-        if not tag.active_node or any(x.get_claim(self.name).epoch >= tag.activation_epoch for x in self.lease.peers):
+        if not tag.active_node or any(x.get_claim(self.name).epoch >= tag.activation_epoch for x in self.seen.peers):
             return False
         if self._contested_since == NEVER:
             self._contested_since = now

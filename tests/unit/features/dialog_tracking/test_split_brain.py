@@ -17,7 +17,8 @@ from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
+from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
 from workers.testing.fake_worker import Sent
@@ -28,7 +29,7 @@ from workers.testing.fake_worker import Sent
 def time_out_without_peer(node: Node, state: int = PEERS_RESYNC_PENDING) -> tuple[Sent, Sent]:
     """Time out a ringing call while the peer is unreachable; return its INVITE and CANCEL."""
     invite = node.ring("bob")
-    node.cluster.set_peer_sync_state(state)
+    set_peer_state(node.cluster, state)
     sent = node.advance(20.2)
     assert summary(sent) == [f"CANCEL {BOB}"]
     return invite, sent[0]
@@ -38,7 +39,7 @@ def new_invites(sent: list[Sent]) -> list[str]:
     return summary(requests(sent))
 
 
-@pytest.mark.parametrize("state", [PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC])
+@pytest.mark.parametrize("state", [PEERS_RESYNC_PENDING, NODE_ISOLATED])
 def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
@@ -59,31 +60,29 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
     node.register("sip:bob@example.com", "sip:bob@192.0.2.3")
     answered, ringing = requests(node.request("INVITE", "sip:bob@example.com"))
     node.answer(answered, 180), node.answer(ringing, 180)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     for cancel in node.advance(20.2):
         node.answer(cancel, 200)
     assert new_invites(node.answer(ringing, 487) + node.advance(60)) == []
 
 
-@pytest.mark.parametrize(
-    ("state", "expected"), [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, [])]
-)
+@pytest.mark.parametrize(("state", "expected"), [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (NODE_ISOLATED, [])])
 def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, state, expected):
     time_out_without_peer(node, state)
     assert new_invites(node.advance(8)) == expected
 
 
 def test_unconfirmed_call_continues_when_the_peer_is_back(node: Node) -> None:
-    time_out_without_peer(node, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    time_out_without_peer(node, NODE_ISOLATED)
     node.advance(9), node.tick()
-    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    set_peer_state(node.cluster, PEERS_IN_SYNC)
     assert new_invites(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
 
 
 def test_overdue_call_is_cancelled_at_once_after_a_failover(node: Node) -> None:
     node.ring("bob")
     node.set_active(False), node.advance(22)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True) + node.advance(0.2)) == [f"CANCEL {BOB}"]
 
 
@@ -94,25 +93,25 @@ def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_
     node.set_active(False), node.advance(10)
     store = node.takeover.dialog_store
     DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(store.wall_ms - outage_ms, 0, 0)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True)) == expected
 
 
 def test_487_before_the_timeout_is_the_callers_cancel_through_the_peer(node: Node) -> None:
     invite = node.ring("bob")
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
     assert node.record.end_reason == EndReason.CANCELLED
 
 
 def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) -> None:
     node.dial("+4930")
-    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    set_peer_state(node.cluster, NODE_ISOLATED)
     for _ in range(12):
         assert set(summary(node.advance(1) + node.tick())) <= {f"INVITE {NORTH}"}
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert node.tick() + node.advance(3) + node.tick() == []
-    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    set_peer_state(node.cluster, PEERS_IN_SYNC)
     assert f"INVITE {SOUTH}" in summary(node.tick() + node.advance(5))
 
 
@@ -121,7 +120,7 @@ def test_ring_timeout_yields_to_the_peers_copy_unless_the_phone_has_confirmed_it
     if not is_confirmed:  # only a call without a sharing tag times out regardless
         node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True)
     invite, ringing = node.ring("bob", Direct="1"), node.dialog.encoded_record
-    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    set_peer_state(node.cluster, NODE_ISOLATED)
     sent = node.advance(20.2) + (node.answer(invite, 487) if is_confirmed else [])
     assert summary(responses(sent)) == ["408"]
     assert compare_dialog_copies_by_reliability(node.dialog.encoded_record, ringing) == (0 if is_confirmed else -1)
@@ -131,14 +130,14 @@ def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None
     """No peer can continue a call at this node's own address, so the caller must not wait."""
     node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True)
     node.ring("bob")
-    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    set_peer_state(node.cluster, NODE_ISOLATED)
     assert summary(node.advance(21))[:2] == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 
 
 def cut_off_until_ring_timeout(node: Node) -> Sent:
     """Isolate the node while a phone rings; return the 180, with the call resumed at the heal."""
     (ringing,) = responses(node.answer(node.dial("bob"), 180))
-    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
+    set_peer_state(node.cluster, NODE_ISOLATED)
     for _ in range(25):
         node.advance(1)
         node.tick()
@@ -148,7 +147,7 @@ def cut_off_until_ring_timeout(node: Node) -> Sent:
 
 def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(node: Node) -> None:
     cut_off_until_ring_timeout(node)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert set(summary(node.advance(2) + node.tick())) == {f"CANCEL {BOB}"}
 
 
@@ -159,7 +158,7 @@ def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Nod
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
     update_dialog_or_defer_message(store, MessageAwaitingDialog(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0))
     store.commit_record(node.key, 0, record)
-    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    set_peer_state(node.cluster, PEERS_IN_SYNC)
     assert new_invites(node.advance(2) + node.tick() + node.advance(9)) == []
     assert node.record.state == DialogState.CONFIRMED
 
@@ -175,7 +174,7 @@ def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (answer,) = responses(node.answer(invite, 200))
     node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
 
@@ -191,7 +190,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
     record = node.dialog.encoded_record
     node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
     node.crash()
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     return invite, answer, record
 
 
@@ -224,7 +223,7 @@ def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
 @pytest.mark.parametrize(("state", "early"), [(PEERS_RESYNC_PENDING, []), (PEERS_IN_SYNC, ["403"])])
 def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) -> None:
     _, answer, _ = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
-    node.cluster.set_peer_sync_state(state)
+    set_peer_state(node.cluster, state)
     serial = node._request_serial
     assert summary(node.follow_up(answer, "INVITE")) == early
     node.advance(7.5)
@@ -237,7 +236,7 @@ def forget_call(node: Node) -> bytes:
     record = node.dialog.encoded_record
     node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
     node.crash()
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     return record
 
 
@@ -274,7 +273,7 @@ def test_call_is_not_resumed_if_its_caller_got_a_failure_before_the_record_arriv
 @pytest.mark.parametrize(("state", "statuses"), [(PEERS_RESYNC_PENDING, [100]), (PEERS_IN_SYNC, [])])
 def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
     node.world.worker.trying_delay_s = 0.2
-    node.cluster.set_peer_sync_state(state)
+    set_peer_state(node.cluster, state)
     sent = node.request("INVITE", "sip:bob@example.com")
     assert [datagram.message.status for datagram in sent if not datagram.message.is_request] == statuses
 
@@ -325,7 +324,7 @@ def test_cancel_from_an_unknown_host_reaches_no_carrier(node: Node) -> None:
 
 def test_unknown_cancel_gets_481_if_no_peer_is_missing(node: Node) -> None:
     ring_through_peer(node)
-    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    set_peer_state(node.cluster, PEERS_IN_SYNC)
     assert summary(node.hang_up()) == ["481"]
 
 
@@ -345,7 +344,7 @@ def test_bye_that_preceded_the_record_frees_the_channel_at_the_sync(node: Node) 
     node.tick()
     node.answer(requests(node.follow_up(answer, "BYE"), "BYE")[0], 200)
     node.takeover.dialog_store.commit_record(node.key, 0, record)
-    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    set_peer_state(node.cluster, PEERS_IN_SYNC)
     node.tick()
     assert (node.dialog.is_live, calls_on(node, "north")) == (False, 0)
 
@@ -356,7 +355,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:+4989@{NORTH}>"}))
     node.follow_up(answer, "ACK")
     node.takeover.dialog_store.commit_record(node.key, 0, record)
-    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
+    set_peer_state(node.cluster, PEERS_IN_SYNC)
     DialogSweep(node.takeover.call_tracker.dialog_tracker).process_due_dialogs()
     InDialogSender(node.world.worker, node.takeover.call_tracker.dialog_tracker).probe_dialog(node.key)
     (ping,) = requests(node.advance(0), "OPTIONS")
@@ -368,7 +367,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
 def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, early) -> None:
     (answer,) = responses(node.answer(node.dial("bob", Hide="1"), 200))
     record = forget_call(node)
-    node.cluster.set_peer_sync_state(state)
+    set_peer_state(node.cluster, state)
     assert summary(node.follow_up(answer, "BYE")) == early
     node.takeover.dialog_store.commit_record(node.key, 0, record)
     assert summary(node.follow_up(answer, "BYE")) == [f"BYE {BOB}"]
@@ -379,7 +378,7 @@ def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, e
 
 def test_reinvite_shows_that_a_ringing_call_was_answered(node: Node) -> None:
     (ringing,) = responses(node.answer(node.dial("bob"), 180))
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     (hold,) = requests(node.follow_up(ringing, "INVITE"))
     node.answer(hold, 200)
     assert node.record.flags & FLAG_ANSWER_INFERRED_FROM_BYE
@@ -407,7 +406,7 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     calls.forks.stores_sdp = True
     node.dialog.update(ping_both_parties_now)
     node.advance(30)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     InDialogSender(node.world.worker, calls.dialog_tracker).send_due_requests_for_dialog(node.key)
     for ping in node.advance(0):
         node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
@@ -425,7 +424,7 @@ def ping_both_parties_now(record: DialogRecord) -> bool:
 
 
 def enter_split_brain(node: Node) -> None:
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     DialogReplicationTimestamps(node.takeover.dialog_store.table).record_split_brain_evidence(
         node.takeover.dialog_store.wall_ms
     )
@@ -457,7 +456,7 @@ def test_full_limit_is_checked_with_pings_in_a_split_brain(node: Node, status, e
 
 def test_full_limit_rejects_at_once_if_the_peer_is_only_unreachable(node: Node) -> None:
     fill_limit(node)
-    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert summary(node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})) == ["486"]
 
 

@@ -10,7 +10,8 @@ from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
 from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS_FIELD, IS_DOWN_FIELD, LAST_RESPONSE_AT_FIELD
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, SharedClusterState
+from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
+from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -62,8 +63,8 @@ def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
     gateways, world.cluster = world.worker.features[Gateways], cluster
     world.start_worker()
     world.worker.features[Gateways], probed.prober = gateways, GatewayProber(world.worker)
-    for state, failures in ((PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, 0), (PEERS_IN_SYNC, 1)):
-        cluster.set_peer_sync_state(state)
+    for state, failures in ((NODE_ISOLATED, 0), (PEERS_IN_SYNC, 1)):
+        set_peer_state(cluster, state)
         probed.ping()
         probed.kit.advance(3)
         assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == failures

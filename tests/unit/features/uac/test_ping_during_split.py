@@ -14,6 +14,7 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, 
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World
+from tests.support.cluster.peer_states import set_peer_state
 from workers.settings.storage import DialogSettings
 
 
@@ -26,7 +27,7 @@ async def pinging_policy(request: Request) -> None:
 def answered_call(directory: Path, peer_state: int) -> Flow:
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
     flow, page = Flow(directory), SharedClusterState.create(None, 1)
-    page.set_peer_sync_state(peer_state)
+    set_peer_state(page, peer_state)
     flow._world = World(directory, pinging_policy, dialogs=settings, cluster=page)
     flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(replicated=True)
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])

@@ -48,9 +48,10 @@ class Node:
         self.location = SimpleNamespace(total_item_count=0, usable_capacity=1_000, count=0)
         tables = SimpleNamespace(cluster_state=self.page, location=self.location, dialogs=self.dialogs)
         tables.worker_table = SimpleNamespace(is_stopping=False)
+        tables.process_table = SimpleNamespace(counter_total=lambda _: 0)
         context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
-        saved_state = SimpleNamespace(is_in_maintenance=False, router_probe_method=0)
+        saved_state = SimpleNamespace(is_in_maintenance=False)
         topology = SimpleNamespace(process_context=context, clusters=self.clusters, saved_state=saved_state)
         self.watch = SharingTagManager(cast(ClusterTopology, topology))
 
@@ -89,9 +90,9 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, addres
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
     assert node.watch.ip_address_monitor_fd == address_watcher.fd
-    assert node.watch.list_address_obstacles() == {"vip": "this node is looking for its peers"}
+    assert node.watch.list_address_obstacles(node.trio.now) == {"vip": "this node is looking for its peers"}
     node.run(1_000)
-    assert node.watch.list_address_obstacles() == {"vip": ""}
+    assert node.watch.list_address_obstacles(node.trio.now) == {"vip": ""}
     address_watcher.local_addresses.add(VIP)
     assert node.tick()
     assert not node.tick()
@@ -103,7 +104,12 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, addres
     assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == 0
     events = ["virtual IP acquired", "lease acquired", "virtual IP lost", "lease lost"]
     assert [event for line in lines for event in events if event in line] == events
-    assert [line.split()[1] for line in lines] == ["notice", "notice", "warning", "warning"]
+    assert [line.split()[1] for line in lines if "lease state changed" not in line] == [
+        "notice",
+        "notice",
+        "warning",
+        "warning",
+    ]
 
 
 def test_peer_without_leases_is_followed(trio, log, address_watcher):
@@ -115,7 +121,7 @@ def test_peer_without_leases_is_followed(trio, log, address_watcher):
     trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
     node.run(3_000)
     assert not node.is_active
-    assert node.watch.list_address_obstacles() == {"vip": "a peer holds the lease"}
+    assert node.watch.list_address_obstacles(node.trio.now) == {"vip": "a peer holds the lease"}
     address_watcher.local_addresses.clear()
     trio.clusters[OTHER].deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER))
     node.run(200)
@@ -243,7 +249,7 @@ def test_restarted_clusterer_of_the_holder_never_denies_it_the_address(trio, log
     trio.boot(LOCAL_NODE)
     node.start(None if knows_nodes else {})
     for _ in range(80):
-        assert node.watch.list_address_obstacles() == {"vip": ""}
+        assert node.watch.list_address_obstacles(node.trio.now) == {"vip": ""}
         node.run(50)
 
 
@@ -262,7 +268,7 @@ def test_tag_follows_its_address_while_node_list_is_unknown(trio, log, lines, ad
     node.run(2_900)
     assert not node.is_active
     node.run(200)
-    assert (node.is_active, node.watch.list_address_obstacles()) == (True, {"vip": ""})
+    assert (node.is_active, node.watch.list_address_obstacles(node.trio.now)) == (True, {"vip": ""})
     epoch, node.clusters[1] = node.page.version_of_sharing_tag(b"vip"), trio.clusters[LOCAL_NODE]
     node.run(2_000)
     assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (True, epoch)

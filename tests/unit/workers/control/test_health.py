@@ -53,6 +53,7 @@ from workers.control.reload import reload_server
 from workers.control.statistics import COMPUTED_STATISTICS, NodeStatistics, read_private_memory_stats
 from workers.control.stop import stop_server
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.health_problems import LeaseRank
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as ROW_OF_THE_FIRST
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log
@@ -383,6 +384,33 @@ def test_only_the_watch_reports_a_missing_lease(waiter, obstacles, tag, reason):
     watched = next(health.watch_health(waiter.directory, tag))
     assert (watched.status, watched.reason) == (0 if reason == "serving" else 5, reason)
     assert health.check_health(waiter.directory).status is HealthStatus.SERVING
+
+
+@pytest.mark.parametrize(
+    ("ranks", "uses_priority", "status", "priority"),
+    [
+        ("SOLE", True, 0, 20),
+        ("ELIGIBLE", True, 0, 10),
+        ("TRYING", True, 0, -50),
+        ("TRYING", False, 5, -50),  # with the holder's priority, a trial could displace it
+        ("DENIED", True, 5, -255),
+        ("DENIED ELIGIBLE", True, 0, 10),
+        ("LEAVING SOLE", True, 5, -255),
+    ],
+)
+def test_watch_turns_the_leases_into_a_vrrp_priority(waiter, ranks, uses_priority, status, priority):
+    by_tag = {name: LeaseRank[name] for name in ranks.split()}
+    report = {"at": 1 << 60, "clusters": [], "address_obstacles": dict.fromkeys(by_tag, ""), "lease_ranks": by_tag}
+    SharedByteString.create(str(waiter.directory / "cluster.status")).write(json.dumps(report).encode())
+    watched = next(health.watch_health(waiter.directory, None, uses_priority))
+    assert (watched.status, watched.priority) == (status, priority)
+
+
+def test_outage_replaces_the_word_serving_but_not_the_priority(waiter):
+    report = {"at": 1 << 60, "clusters": [], "outages": ["no node serves 192.0.2.10"]}
+    SharedByteString.create(str(waiter.directory / "cluster.status")).write(json.dumps(report).encode())
+    watched = next(health.watch_health(waiter.directory))
+    assert (watched.status, watched.reason, watched.priority) == (2, "no node serves 192.0.2.10", 10)
 
 
 def test_watch_maps_the_files_again_only_when_they_are_replaced(waiter, monkeypatch):

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE
+from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE, DATAGRAMS_HELD_WITHOUT_LEASE
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.lease_wait import wait_for_lease_after_pauses
@@ -20,7 +20,7 @@ def state():
 
 @pytest.fixture
 def counters():
-    return ProcessTable.create(None, 1, DATAGRAMS_DROPPED_WITHOUT_LEASE + 1).counters(0)
+    return ProcessTable.create(None, 1, DATAGRAMS_HELD_WITHOUT_LEASE + 1).counters(0)
 
 
 @pytest.fixture
@@ -38,6 +38,7 @@ def test_datagrams_that_precede_the_lease_are_held_for_a_moment(state, fence, co
     assert not fence.must_wait(12.0)
     assert Counter(fence.filter_received([other], 12.0)) == {late: 999, other: 1}
     assert (counters.get(DATAGRAMS_DROPPED_WITHOUT_LEASE), fence.is_restricting) == (4, False)
+    assert counters.get(DATAGRAMS_HELD_WITHOUT_LEASE) == 1_000
 
 
 def test_sending_fails_without_the_lease(fence):

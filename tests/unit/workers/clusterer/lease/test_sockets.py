@@ -11,8 +11,8 @@ import pytest
 
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, NamespacesNotPermitted
 from loadtests.nodes.servers import wait_until
-from workers.clusterer.lease.router_watch import find_route_to_phones
-from workers.clusterer.lease.sockets import ArpProbe, OptionsProbe, TcpProbe
+from workers.clusterer.lease.sockets import ArpProbe, DnsProbe, OptionsProbe, TcpProbe
+from workers.clusterer.lease.targets import find_route_to_phones, is_routed_through
 from workers.system.clocks import monotonic_ms
 from workers.system.kernel_routes import is_local_by_route
 
@@ -46,10 +46,11 @@ def test_probes_follow_the_link_and_only_arp_passes_the_routers_firewall(network
     assert (route.router, route.interface_index) == (ROUTER, socket.if_nametoindex("eth0"))
     with (
         closing(ArpProbe(route.interface_index, ROUTER)) as arp,
-        closing(TcpProbe(route.interface_index, ROUTER)) as tcp,
+        closing(TcpProbe(route.interface_index, ROUTER, 9, route.source_address)) as tcp,
         closing(OptionsProbe(ROUTER, 5060, VIRTUAL_IP)) as options,
+        closing(DnsProbe(ROUTER, 53, route.source_address)) as dns,
     ):
-        probes = arp, tcp, options
+        probes = arp, tcp, options, dns
         assert all(responds(probe, 10) for probe in probes)
         network.run_ip_command(PHONES_NAMESPACE, "link", "set", "node1", "nomaster")
         for probe in probes:
@@ -74,6 +75,22 @@ def test_router_is_that_of_the_virtual_ips_network(network):
         network.run_ip_command(1, *command.split())
     assert find_route_to_phones(VIRTUAL_IP).router == ROUTER
     assert find_route_to_phones(ip_address("10.88.0.9")).router == ip_address("10.88.0.1")
+
+
+def test_static_route_names_the_router_if_the_default_route_is_on_another_interface(network):
+    for command in (
+        "link add office type veth peer name office-end",
+        "link set office up",
+        "link set office-end up",
+        "addr add 10.88.0.5/24 dev office",
+        "route replace default via 10.88.0.1",
+        f"route add 203.0.113.0/25 via {PHONES_IP}",
+    ):
+        network.run_ip_command(1, *command.split())
+    route = find_route_to_phones(VIRTUAL_IP)
+    assert (route.router, route.interface_index) == (ROUTER, socket.if_nametoindex("eth0"))
+    hosts = ("203.0.113.1", "10.77.0.30", "198.51.100.1", "10.88.0.1", "127.0.0.53", str(route.source_address))
+    assert [is_routed_through(route, ip_address(host)) for host in hosts] == [True, True, False, False, False, False]
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,15 @@
 """The witness's script and its failures, on a real Redis server."""
 
+import re
 import shutil
 import signal
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
-from loadtests.nodes.servers import wait_for, wait_until
+from loadtests.databases.redis_server import RedisServer
+from loadtests.machine.ports import find_free_port
+from loadtests.nodes.servers import PROJECT_ROOT, wait_for, wait_until
 from proxy.cluster.lease.voters import WITNESS_KEY_TTL_MS, WitnessRequest
 from tests.support.storage.redis_fixture import redis_server  # noqa: F401
 from workers.clusterer.lease.witness import WitnessClient
@@ -16,8 +19,13 @@ KEY = "sipherd:lease:vip"
 
 
 def ask(client, request):
+    def exchange():
+        if (response := client.take_response(KEY)) is None and client.error:
+            client.send({KEY: request})
+        return response
+
     client.send({KEY: request})
-    return wait_for(lambda: client.take_response(KEY))
+    return wait_for(exchange)
 
 
 def test_only_the_owner_changes_the_key(redis_server, monkeypatch):  # noqa: F811
@@ -25,18 +33,16 @@ def test_only_the_owner_changes_the_key(redis_server, monkeypatch):  # noqa: F81
     url = redis_server.database_url()
     with closing(WitnessClient(url, 1)) as first, closing(WitnessClient(url, 2)) as second:
         steps = [
-            (second, WitnessRequest.READ, 0, False),
-            (first, WitnessRequest.HOLD, 1, False),
-            (second, WitnessRequest.HOLD, 1, False),
-            (second, WitnessRequest.RELEASE, 1, False),
-            (second, WitnessRequest.CHALLENGE, 1, False),
-            (first, WitnessRequest.HOLD, 1, True),
-            (first, WitnessRequest.RELEASE, 0, True),
-            (second, WitnessRequest.HOLD, 2, False),
+            (second, WitnessRequest.READ, 0),
+            (first, WitnessRequest.HOLD, 1),
+            (second, WitnessRequest.HOLD, 1),
+            (second, WitnessRequest.RELEASE, 1),
+            (first, WitnessRequest.RELEASE, 0),
+            (second, WitnessRequest.HOLD, 2),
         ]
-        for client, request, owner, is_challenged in steps:
-            response = ask(client, request)
-            assert (response.owner, response.is_challenged) == (owner, is_challenged), request
+        for client, request, owner in steps:
+            assert ask(client, request).owner == owner, request
+        assert str(first.address) == "127.0.0.1"
 
 
 def test_key_expires_without_renewal(redis_server):  # noqa: F811
@@ -46,18 +52,41 @@ def test_key_expires_without_renewal(redis_server):  # noqa: F811
 
 
 @pytest.mark.parametrize(
-    ("fault", "is_refusing"),
+    "fault",
     [
-        (lambda server: server.stop(), True),
-        (lambda server: server.run_admin_command("REPLICAOF", "127.0.0.1", "1"), True),
-        (lambda server: server.run_admin_command("CONFIG", "SET", "requirepass", "changed"), True),
-        (lambda server: server.signal(signal.SIGSTOP), False),
+        lambda server: server.stop(),
+        lambda server: server.run_admin_command("REPLICAOF", "127.0.0.1", "1"),
+        lambda server: server.run_admin_command("CONFIG", "SET", "requirepass", "changed"),
+        lambda server: server.signal(signal.SIGSTOP),
     ],
     ids=["stopped", "read-only", "wrong password", "silent"],
 )
-def test_silent_witness_differs_from_one_that_gives_no_votes(redis_server, fault, is_refusing):  # noqa: F811
+def test_witness_that_fails_gives_an_error_and_no_response(redis_server, fault):  # noqa: F811
     fault(redis_server)
     with closing(WitnessClient(redis_server.database_url(), 1)) as client:
         client.send({KEY: WitnessRequest.HOLD})
         assert wait_until(lambda: client.error, 10)
-        assert (client.is_refusing, client.take_response(KEY)) == (is_refusing, None)
+        assert client.take_response(KEY) is None
+
+
+def test_user_of_the_manual_has_the_permissions_that_it_needs(redis_server):  # noqa: F811
+    (rules,) = re.findall(r"(?m)^ *user (sipherd on .*)", (PROJECT_ROOT / "docs/provider.md").read_text())
+    redis_server.run_admin_command("ACL", "SETUSER", *rules.split())
+    password = re.search(r">(\S+)", rules)[1]
+    with closing(WitnessClient(f"redis://sipherd:{password}@127.0.0.1:{redis_server.port}", 1)) as client:
+        assert [ask(client, each).owner for each in (WitnessRequest.HOLD, WitnessRequest.RELEASE)] == [1, 0]
+
+
+def test_server_in_cluster_mode_redirects_to_the_one_with_the_key(tmp_path):
+    with ExitStack() as stack:
+        servers = []
+        for name in ("empty", "full"):
+            options = "--cluster-enabled", "yes", "--cluster-port", str(bus_port := find_free_port())
+            servers.append(server := RedisServer(tmp_path / name, *options))
+            server.start()
+            stack.callback(server.stop)
+        empty, full = servers
+        full.run_admin_command("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
+        empty.run_admin_command("CLUSTER", "MEET", "127.0.0.1", str(full.port), str(bus_port))
+        client = stack.enter_context(closing(WitnessClient(empty.database_url(), 1)))
+        assert ask(client, WitnessRequest.HOLD).owner == 1

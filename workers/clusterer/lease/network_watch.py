@@ -1,0 +1,170 @@
+"""Probes other machines through the interface of this node's virtual IPs, or of its anycast address.
+
+Each round asks the router and `[cluster] probe_hosts`. Name servers are added while those are silent. Gateways and
+neighbours are added only while the node has lost its peers and would otherwise count as cut off.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from ipaddress import ip_address
+from typing import Final, Protocol
+
+from proxy.cluster.lease.connectivity import Connectivity, Reach
+from proxy.cluster.lease.timing import NEVER, RENEWAL_INTERVAL_MS
+from workers.clusterer.lease import targets
+from workers.clusterer.lease.sockets import ArpProbe, DnsProbe, OptionsProbe, TcpProbe
+from workers.clusterer.topology import ClusterTopology
+from workers.settings.value_types import DISCARD_PORT
+from workers.system.kernel_addresses import IpAddress
+from workers.system.kernel_routes import KernelRoute
+
+_ROUTE_CHECK_INTERVAL_MS: Final = 10_000
+_MISSING_ROUTE_CHECK_INTERVAL_MS: Final = 1_000
+
+
+class Probe(Protocol):
+    """One of the classes in sockets.py."""
+
+    def send(self, now: int) -> None:
+        """Start a probe."""
+
+    def collect(self) -> list[int]:
+        """Return the times of the probes whose responses have arrived since the last call."""
+
+    def close(self) -> None:
+        """Abandon the pending probes."""
+
+
+class NetworkWatch:
+    """Feeds `connectivity`. `addresses` are SIP addresses on one interface, such as its IPv4 and IPv6 virtual IPs.
+
+    What the node expects to respond is saved, so that one that boots on a faulty link notices the fault.
+    """
+
+    def __init__(self, topology: ClusterTopology, addresses: Sequence[IpAddress], now: int) -> None:
+        self._topology = topology
+        self._saved_state = topology.saved_state
+        self._addresses = addresses
+        bind = topology.process_context.config.cluster.bind
+        # Other machines say nothing about nodes that share one.
+        self._is_enabled = bind is not None and not ip_address(bind.host).is_loopback and not addresses[0].is_loopback
+        self.router, expected = self._saved_state.get_router(str(addresses[0])) if self._is_enabled else ("", 0)
+        self.connectivity = Connectivity(Reach(expected), now)
+        self.address_confirmed_at = NEVER  # when a response has last come to a virtual IP
+        self._routes: dict[int, KernelRoute] = {}  # by IP version
+        self._next_route_check_at = NEVER
+        self._routed_hosts: dict[IpAddress, bool] = {}
+        self._link_probes: list[Probe] = []
+        self._usual_probes: list[Probe] = []
+        self._name_server_probes: list[Probe] = []
+        self._address_probes: list[Probe] = []  # they have a virtual IP as their source
+        self._last_resort_probes: list[Probe] = []
+        self._last_resort_sources: Collection[IpAddress] | None = None  # the virtual IPs with which they were opened
+        self._has_usual_response = True  # to the latest round
+        self._others_probed_at = NEVER
+
+    def is_behind_interface(self, host: IpAddress) -> bool:
+        """Return True if a response from this host counts as a round trip."""
+        if host not in self._routed_hosts:
+            self._routed_hosts[host] = any(targets.is_routed_through(route, host) for route in self._routes.values())
+        return self._routed_hosts[host]
+
+    def collect_responses(self, now: int) -> None:
+        """Record the responses that have arrived."""
+        for sent_at in _collect(self._link_probes):
+            self.connectivity.on_response(Reach.LINK, sent_at)
+        usual_responses = _collect(self._usual_probes)
+        self._has_usual_response = self._has_usual_response or bool(usual_responses)
+        for sent_at in usual_responses + _collect(self._name_server_probes) + _collect(self._last_resort_probes):
+            self.connectivity.on_response(Reach.ROUND_TRIP, sent_at)
+        if _collect(self._address_probes):
+            self.address_confirmed_at = now
+
+    def send_probes(self, now: int, is_alone: bool, local_addresses: Collection[IpAddress]) -> int:
+        """Send a round of probes if it is due, and judge the responses so far. Return when the next round is due.
+
+        `is_alone` is True while no peer responds, and `local_addresses` are the virtual IPs that this node has.
+        """
+        connectivity = self.connectivity
+        if not self._is_enabled:
+            return now + _ROUTE_CHECK_INTERVAL_MS
+        if now >= self._next_route_check_at:
+            self._check_routes(now)
+        if now >= connectivity.next_round_at(now):
+            self._send_round(now, is_alone, [each for each in self._addresses if each in local_addresses])
+        connectivity.update(now)
+        if self._saved_state.set_router(str(self._addresses[0]), self.router, connectivity.expected):
+            log = self._topology.process_context.log
+            log.notice("probe responses changed", router=self.router or "none", best=connectivity.expected.name.lower())
+        return connectivity.next_round_at(now)
+
+    def _send_round(self, now: int, is_alone: bool, local_addresses: list[IpAddress]) -> None:
+        connectivity = self.connectivity
+        needs_last_resort = is_alone and connectivity.needs_more_targets
+        probes = [*self._link_probes, *self._usual_probes]
+        if now >= self._others_probed_at + RENEWAL_INTERVAL_MS and (needs_last_resort or not self._has_usual_response):
+            self._others_probed_at = now
+            probes += self._name_server_probes
+            probes += self._open_last_resort_probes(local_addresses) if needs_last_resort else ()
+        if not is_alone:
+            self._last_resort_sources = None  # the neighbours may have changed by the next time
+        elif local_addresses and not needs_last_resort:
+            probes += self._address_probes
+        self._has_usual_response = False
+        connectivity.on_round_sent(now)
+        for probe in probes:
+            probe.send(now)
+
+    def _open_last_resort_probes(self, local_addresses: list[IpAddress]) -> list[Probe]:
+        """Return the probes of gateways and neighbours. They use a virtual IP if they can, which a carrier admits."""
+        if local_addresses != self._last_resort_sources:
+            self._last_resort_sources = local_addresses
+            _close(self._last_resort_probes)
+            config = self._topology.process_context.config
+            nodes = [*self._addresses, *(ip_address(each.host) for each in self._topology.peer_addresses.values())]
+            for version, route in self._routes.items():
+                source = next((each for each in local_addresses if each.version == version), route.source_address)
+                chosen = targets.list_gateways(config, route) + targets.list_other_neighbours(route, nodes)
+                self._last_resort_probes += (OptionsProbe(*target, source) for target in chosen)
+        return self._last_resort_probes
+
+    def _check_routes(self, now: int) -> None:
+        """Follow changes of the routes and the settings. A link that is down has no route, which counts as silence."""
+        for address in reversed(self._addresses):
+            route = targets.find_route_to_phones(address)
+            known = self._routes.get(address.version)
+            if route.router or (route.interface_index and (known is None or known.router is None)):
+                self._routes[address.version] = route
+        routers = [str(route.router) for _, route in sorted(self._routes.items()) if route.router]
+        self._next_route_check_at = now + (_ROUTE_CHECK_INTERVAL_MS if routers else _MISSING_ROUTE_CHECK_INTERVAL_MS)
+        if routers and routers[0] != self.router:
+            self.router = routers[0]
+            self.connectivity.assume_connected()
+        self._routed_hosts.clear()
+        if not self.connectivity.is_retrying(now):
+            self._open_probes()
+
+    def _open_probes(self) -> None:
+        config = self._topology.process_context.config
+        for probes in (self._link_probes, self._usual_probes, self._name_server_probes, self._address_probes):
+            _close(probes)
+        for version, route in self._routes.items():
+            interface, source = route.interface_index, route.source_address
+            hosts = targets.list_configured_hosts(config, route)
+            if route.router:
+                self._link_probes.append(ArpProbe(interface, route.router))
+                hosts.insert(0, targets.Target(route.router, DISCARD_PORT))
+            self._usual_probes += (TcpProbe(interface, *target, source) for target in hosts)
+            self._name_server_probes += (DnsProbe(*each, source) for each in targets.list_name_servers(config, route))
+            virtual_ip = next(each for each in self._addresses if each.version == version)
+            self._address_probes += (TcpProbe(interface, *target, virtual_ip) for target in hosts)
+
+
+def _collect(probes: list[Probe]) -> list[int]:
+    return sorted(sent_at for probe in probes for sent_at in probe.collect())
+
+
+def _close(probes: list[Probe]) -> None:
+    while probes:
+        probes.pop().close()
