@@ -1,6 +1,7 @@
 """Injects faults of the network into the pair of docs/provider.md under keepalived, and counts the harmed calls.
 
     python -m loadtests.reliability.partitions [--targets standby,active] [--faults send-only] [--witness]
+        [--witness-delay 0.3] [--network plain|rejecting-router|arp-only-router|office]
 
 Each fault runs for each duration, with either node active, during the calls of the ledger test. Some calls last longer
 than any fault. It requires root, keepalived, nftables and rtpengine, and for --witness redis-server.
@@ -12,6 +13,10 @@ split: the same, with a witness. Without one, both nodes serve, and the harm to 
 active: no established call may be dropped, or be silent for more than 2.5 s. A lossy link makes the audio
     choppy until the node hands over, so there the limit applies to each gap. Requests during the fault may fail.
 switch: the same, but silence is counted from the end of the outage.
+rack: a node fails together with the router, whose backup needs 3 s. The same, with a limit of 15 s.
+
+The same limits apply to the time in which the virtual IP does not respond (`gap_s`). As a control, plain keepalived
+moves a second address between the same machines (`plain_keepalived_gap_s`).
 
 --cloud-delay makes the virtual IP a cloud's floating IP, whose traffic follows so many seconds after each election.
 Twice that time is added to the allowed silence, because the intervals between retransmissions double.
@@ -52,6 +57,8 @@ from loadtests.reliability.ledger.violations import (
     excuse_unreplicated_change,
 )
 from loadtests.reliability.partitions import faults
+from loadtests.reliability.partitions.control import Control
+from loadtests.reliability.partitions.networks import NETWORKS
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _FAULTS_BY_TARGET: Final = {
@@ -61,9 +68,11 @@ _FAULTS_BY_TARGET: Final = {
     "split": faults.SPLIT_FAULTS,
     "active": faults.NODE_FAULTS,
     "switch": faults.SWITCH_FAULTS,
+    "rack": faults.RACK_FAULTS,
 }
-_DISRUPTIVE_TARGETS: Final = ("active", "switch")  # their faults interrupt the service
+_DISRUPTIVE_TARGETS: Final = ("active", "switch", "rack")  # their faults interrupt the service
 _MAX_SILENCE_S: Final = 2.5
+_MAX_SILENCE_AFTER_TWO_FAULTS_S: Final = 15.0
 _MIN_SUMMED_GAP_S: Final = 1.0  # shorter gaps are lost packets
 _PACKET_INTERVAL_S: Final = 0.1
 _SETTLE_S: Final = 5.0  # before and after each fault
@@ -97,10 +106,23 @@ class Trial:
     ended_at: float = 0.0
     address_moves: int = 0
 
+    @property
+    def reachable_at(self) -> float:
+        """The time from which phones could reach some node."""
+        starts = {"switch": self.healed_at, "rack": self.started_at + faults.VRRP_ROUTER_FAILOVER_S}
+        return starts.get(self.target, self.started_at)
+
+    @property
+    def max_silence_s(self) -> float:
+        """The limit for the gaps in the service and in the audio after `reachable_at`."""
+        return _MAX_SILENCE_AFTER_TWO_FAULTS_S if self.target == "rack" else _MAX_SILENCE_S
+
 
 def _list_trials(target: str, args: argparse.Namespace) -> list[Trial]:
     """Return a target's trials, in an order that needs few switchovers."""
     names = [name for name in _FAULTS_BY_TARGET[target] if not args.faults or name in args.faults.split(",")]
+    if args.network != "office":
+        names = [name for name in names if name != "office-switch"]
     choices = product(names, map(int, args.seconds.split(",")), map(int, args.active.split(",")))
     trials = [Trial(target, *choice) for choice in choices]
     return trials if target == "active" else sorted(trials, key=lambda trial: trial.active_node)
@@ -122,7 +144,7 @@ def _run_trials(pair: faults.PartitionedPair, trials: list[Trial]) -> None:
 
 def _measure_silence_s(call: Call, trial: Trial) -> float:
     """Return the longest gap in a call's audio during a trial, or the sum of its long gaps if that is more."""
-    start = trial.healed_at if trial.target == "switch" else trial.started_at
+    start = trial.reachable_at
     is_choppy = trial.fault == "lossy"
     periods = audit.list_packet_gaps(call) if is_choppy else audit.list_silences(call)
     gaps = [min(gap_end, trial.ended_at) - max(gap_start, start) for gap_start, gap_end in periods]
@@ -135,13 +157,15 @@ def _overlaps(network: UserAgentEventLoop, trial: Trial, call: Call) -> bool:
     return bool(log) and log[0][0] <= trial.ended_at and trial.started_at <= log[-1][0]
 
 
-def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[Violation]) -> LoadTestJsonReport:
+def _summarize(
+    trial: Trial, network: UserAgentEventLoop, control: Control, violations: list[Violation]
+) -> LoadTestJsonReport:
     """Count the calls that overlapped a trial, and what they suffered."""
     calls = [call for call in network.traffic.calls.values() if _overlaps(network, trial, call)]
     harms = [each for each in violations if each.call in calls]
     silences = {call: _measure_silence_s(call, trial) for call in calls}
     if trial.target in _DISRUPTIVE_TARGETS:
-        too_long = [(call, seconds) for call, seconds in silences.items() if seconds > _MAX_SILENCE_S]
+        too_long = [(call, seconds) for call, seconds in silences.items() if seconds > trial.max_silence_s]
         network.print_traces([Violation(f"for {seconds:.1f} s", call, Kind.SILENT) for call, seconds in too_long])
     return {
         "trial": f"{trial.target} {trial.fault} {trial.seconds} s, node {trial.active_node} active",
@@ -149,6 +173,8 @@ def _summarize(trial: Trial, network: UserAgentEventLoop, violations: list[Viola
         "failed": len({each.call for each in harms if each.kind is not Kind.SILENT}),
         "dropped": len({each.call for each in harms if each.kind is Kind.DROPPED}),
         "silence_s": round(max(silences.values()), 1),
+        "gap_s": control.service.measure_gap_s(trial.reachable_at, trial.ended_at),
+        "plain_keepalived_gap_s": control.plain_keepalived.measure_gap_s(trial.reachable_at, trial.ended_at),
         "address_moves": trial.address_moves,
     }
 
@@ -169,7 +195,7 @@ def _list_excuses(network: UserAgentEventLoop, trials: list[Trial], has_witness:
 
     def has_message_at_cut(call: Call) -> bool:
         times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
-        cuts = [trial.started_at for trial in trials if trial.target == "active"]
+        cuts = [trial.started_at for trial in trials if trial.target == "active" or trial.fault == "with-active"]
         return any(abs(timestamp - cut) <= MAX_REPLICATION_LAG_S for cut in cuts for timestamp in times)
 
     if trials[0].target in _DISRUPTIVE_TARGETS:
@@ -182,26 +208,36 @@ def _list_excuses(network: UserAgentEventLoop, trials: list[Trial], has_witness:
     return [excuse_split_brain(overlaps_trial)] if trials[0].target == "split" and not has_witness else []
 
 
-def _find_problems_of_trials(target: str, rows: list[LoadTestJsonReport], args: argparse.Namespace) -> Iterator[str]:
-    if target in _DISRUPTIVE_TARGETS:
-        max_silence_s = _MAX_SILENCE_S + 2 * args.cloud_delay
-        yield from (f"{row['trial']}: too much silence" for row in rows if row["silence_s"] > max_silence_s)
-    elif target != "split" or args.witness:
-        yield from (f"{row['trial']}: the virtual IP has moved" for row in rows if row["address_moves"])
+def _find_problems_of_trial(trial: Trial, row: LoadTestJsonReport, args: argparse.Namespace) -> Iterator[str]:
+    if trial.target == "split" and not args.witness:
+        return
+    limit_s = trial.max_silence_s + 2 * args.cloud_delay
+    if row["gap_s"] > limit_s:
+        yield f"{row['trial']}: no node has served for too long"
+    if trial.target not in _DISRUPTIVE_TARGETS and row["address_moves"]:
+        yield f"{row['trial']}: the virtual IP has moved"
+    if trial.target in _DISRUPTIVE_TARGETS and row["silence_s"] > limit_s:
+        yield f"{row['trial']}: too much silence"
 
 
 def _test_target(
-    network: UserAgentEventLoop, pair: faults.PartitionedPair, trials: list[Trial], args: argparse.Namespace
+    network: UserAgentEventLoop,
+    pair: faults.PartitionedPair,
+    control: Control,
+    trials: list[Trial],
+    args: argparse.Namespace,
 ) -> tuple[list[LoadTestJsonReport], list[str]]:
     """Run the trials of one target. Return a row for each, and the problems."""
-    started_at, target = time.monotonic(), trials[0].target
+    started_at = time.monotonic()
     place_calls(network, pair, args.rate, random.Random(args.seed), lambda: _run_trials(pair, trials))
     verdict = audit_calls(network, pair, _list_excuses(network, trials, args.witness))
     violations, excused = ([x for x in found if not x.call or x.call.began_at >= started_at] for found in verdict[:2])
     network.print_traces(violations + [each for each in excused if each.kind is not Kind.SILENT])
-    rows = [_summarize(trial, network, violations + excused) for trial in trials]
+    rows = [_summarize(trial, network, control, violations + excused) for trial in trials]
     print(*rows, sep="\n", file=sys.stderr, flush=True)
-    problems = [*map(str, violations), *_find_problems_of_trials(target, rows, args)]
+    problems = [*map(str, violations)]
+    for trial, row in zip(trials, rows, strict=True):
+        problems += _find_problems_of_trial(trial, row, args)
     return rows, [*problems, *find_leftover_call_state(pair.nodes)]
 
 
@@ -210,17 +246,19 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
     targets = [name for name in args.targets.split(",") if args.witness or name != "witness"]
     trial_groups = [trials for name in targets if (trials := _list_trials(name, args))]
     longest_s = sum(trial.seconds + _MAX_RECOVERY_S for trials in trial_groups for trial in trials)
+    witness_delay_s = args.witness_delay if args.witness else None
     with (
         NamespaceNetwork() as network,
-        closing(faults.PartitionedPair(network, directory, args.witness)) as pair,
+        closing(faults.PartitionedPair(network, directory, args.network, witness_delay_s)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
+        closing(Control(pair.nodes)) as control,
         closing(UserAgentEventLoop(args.seed, _PACKET_INTERVAL_S, traffic_class=TrafficWithLongCalls)) as agents,
     ):
         agents.run_during(lambda: pair.start(int(_USERS_PER_CALL * args.rate * longest_s)))
         if args.cloud_delay:
             threading.Thread(target=pair.move_floating_ip, args=(args.cloud_delay,), daemon=True).start()
         for trials in trial_groups:
-            new_rows, new_problems = _test_target(agents, pair, trials, args)
+            new_rows, new_problems = _test_target(agents, pair, control, trials, args)
             rows, problems = rows + new_rows, problems + new_problems
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
@@ -236,6 +274,8 @@ def main() -> int:
         seconds=("3,45", "the durations of each fault"),
         active=("1,2", "the nodes that are active before each fault"),
         rate=(2.0, "calls per second"),
+        network=("plain", "one of " + ", ".join(NETWORKS)),
+        witness_delay=(0.0, "seconds that each of its responses takes"),
         cloud_delay=0.0,
         seed=1,
     )

@@ -7,25 +7,37 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from loadtests.databases.redis_server import RedisServer
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes.servers import ServerFailed, wait_until
-from loadtests.reliability.ledger.pair import ActiveStandbyPair, HighAvailabilityNode
+from loadtests.reliability.ledger.pair import ROUTER_IP, ActiveStandbyPair, HighAvailabilityNode
 from loadtests.reliability.ledger.setup import NODE_IPS
+from loadtests.reliability.partitions.networks import (
+    NETWORKS,
+    OFFICE_IPS,
+    build_input_filter,
+    run_nft,
+    start_slow_proxy,
+)
 
 _WITNESS_IP: Final = "192.0.2.30"
 _ELECTION_POLL_INTERVAL_S: Final = 0.1
+VRRP_ROUTER_FAILOVER_S: Final = 3.0
 _FLAP_S: Final = 2.0
 _SWITCHOVER_TIMEOUT_S: Final = 30.0
 _SWITCH_TABLE: Final = """table bridge faults {{
     chain sent {{ type filter hook prerouting priority 0; {sent} }}
     chain received {{ type filter hook postrouting priority 0; {received} }}
 }}"""
+_ROUTER_DOWN_TABLE: Final = """table bridge uplink {
+    chain input { type filter hook input priority 0; drop; }
+    chain output { type filter hook output priority 0; drop; }
+}"""
 _NODES: Final = f"{{ {', '.join(NODE_IPS.values())} }}"
 _ARP_BETWEEN_NODES: Final = f"arp saddr ip {_NODES} arp daddr ip {_NODES}"
 _ALL: Final = ("drop",)
@@ -36,23 +48,37 @@ _ALL_BUT_REPLICATION: Final = ("tcp sport 5555 accept", "tcp dport 5555 accept",
 
 
 class PartitionedPair(ActiveStandbyPair):
-    """A pair under keepalived, in which each node uses its own relay, as in docs/provider.md."""
+    """A pair under keepalived, in which each node uses its own relay, as in docs/provider.md.
 
-    def __init__(self, network: NamespaceNetwork, directory: Path, has_witness: bool) -> None:
+    `kind` is a key of `NETWORKS`. A `witness_delay_s` of None means that there is no witness.
+    """
+
+    def __init__(self, network: NamespaceNetwork, directory: Path, kind: str, witness_delay_s: float | None) -> None:
         super().__init__(network, directory, uses_keepalived=True, relays="local")
         self.network, self._is_closed = network, threading.Event()
         network.run_ip_command(PHONES_NAMESPACE, "addr", "add", _WITNESS_IP, "dev", "br0")
         options = ("--bind", "127.0.0.1", _WITNESS_IP, "--appendonly", "no")
-        self.witness = RedisServer(directory / "witness", *options) if has_witness else None
+        self.witness = None if witness_delay_s is None else RedisServer(directory / "witness", *options)
+        self._witness_delay_s = witness_delay_s
+        self._has_office_network = kind == "office"
+        NETWORKS[kind](network)
 
     def configure(self) -> None:
         """Write the files of both servers, and start the witness."""
         super().configure()
+        replacements = {}
+        if self._has_office_network:
+            replacements = {f"tcp://{NODE_IPS[node]}:": f"tcp://{OFFICE_IPS[node]}:" for node in NODE_IPS}
         if self.witness is not None:
             self.witness.start()
-            setting = f'witness = "{self.witness.database_url().replace("127.0.0.1", _WITNESS_IP)}"'
-            for path in (node.config_path for node in self.nodes):
-                path.write_text(path.read_text().replace("[cluster]\n", f"[cluster]\n{setting}\n"))
+            port = self.witness.port
+            if self._witness_delay_s:
+                port = start_slow_proxy(_WITNESS_IP, port, self._witness_delay_s)
+            url = self.witness.database_url().replace(f"127.0.0.1:{self.witness.port}", f"{_WITNESS_IP}:{port}")
+            replacements["[cluster]\n"] = f'[cluster]\nwitness = "{url}"\n'
+        for path in (node.config_path for node in self.nodes):
+            for old, new in replacements.items():
+                path.write_text(path.read_text().replace(old, new))
 
     def close(self) -> None:
         """Kill every process of both nodes, and the witness."""
@@ -71,8 +97,8 @@ class PartitionedPair(ActiveStandbyPair):
             self.wait_until_healthy_with_one_active_node()
 
     def count_address_moves(self) -> int:
-        """Return how often keepalived has assigned the virtual IP to a node."""
-        return sum(map(_count_elections, self.nodes))
+        """Return how often a node has begun to serve the virtual IP. A trial of the address serves nothing."""
+        return sum(node.log.count("lease acquired") for node in self.nodes)
 
     def move_floating_ip(self, delay_s: float) -> None:
         """Route the virtual IP as a cloud does: not by ARP, but `delay_s` after a node has asked. Run until `close`."""
@@ -93,10 +119,22 @@ class PartitionedPair(ActiveStandbyPair):
             sent=" ".join(f"iifname {ports} {rule};" for rule in sent),
             received=" ".join(f"oifname {ports} {rule};" for rule in received),
         )
-        command = self.network.command_in_namespace(PHONES_NAMESPACE, ["nft", "-f", "-"])
-        subprocess.run(command, input=rules, text=True, check=True)
-        time.sleep(seconds)
-        subprocess.run(command, input="delete table bridge faults", text=True, check=True)
+        with self.filtering(PHONES_NAMESPACE, rules):
+            time.sleep(seconds)
+
+    @contextmanager
+    def filtering(self, namespace: int | str, table: str) -> Iterator[None]:
+        """Apply an nftables table for the duration of the context."""
+        run_nft(self.network, namespace, table)
+        yield
+        run_nft(self.network, namespace, f"delete {table.partition('{')[0]}")
+
+    @contextmanager
+    def powered_off(self, node: HighAvailabilityNode) -> Iterator[None]:
+        """Cut a node's power, and boot it at the end of the context."""
+        self._power_off(node, self.standby_node if node is self.active_node else self.active_node)
+        yield
+        self._boot(node)
 
 
 def _count_elections(node: HighAvailabilityNode) -> int:
@@ -120,13 +158,60 @@ def _flap(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> 
         time.sleep(_FLAP_S)
 
 
+def _signal_machine(pair: PartitionedPair, node: HighAvailabilityNode, signal_number: int) -> None:
+    for pid in subprocess.check_output(["ip", "netns", "pids", pair.network.namespace_name(node.node_number)]).split():
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signal_number)
+
+
 def _freeze(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
     """Stop all processes of a machine. Its kernel keeps the addresses."""
-    pids = subprocess.check_output(["ip", "netns", "pids", pair.network.namespace_name(node.node_number)]).split()
-    for signal_number, delay_s in ((signal.SIGSTOP, seconds), (signal.SIGCONT, 0)):
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), signal_number)
+    _signal_machine(pair, node, signal.SIGSTOP)
+    time.sleep(seconds)
+    _signal_machine(pair, node, signal.SIGCONT)
+
+
+def _pause(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
+    """Pause a virtual machine, which then receives nothing either."""
+    node.configure_linux_bridge_port("nomaster")
+    _signal_machine(pair, node, signal.SIGSTOP)
+    time.sleep(seconds)
+    node.configure_linux_bridge_port("master", "br0")
+    _signal_machine(pair, node, signal.SIGCONT)
+
+
+def _close_host_firewall(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
+    with pair.filtering(node.node_number, build_input_filter("host", "iifname != lo drop")):
+        time.sleep(seconds)
+
+
+def _lose_hypervisor(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
+    """Cut the power of a node, and of the witness if there is one."""
+    witness_filter = build_input_filter("witness", f"ip daddr {_WITNESS_IP} drop")
+    with pair.filtering(PHONES_NAMESPACE, witness_filter), pair.powered_off(node):
+        time.sleep(seconds)
+
+
+def _lose_rack(is_active: bool) -> Fault:
+    """Cut the power of a node and of the VRRP master. Its backup forwards, but accepts no packets (RFC 5798 §6.1)."""
+
+    def inject(pair: PartitionedPair, _node: HighAvailabilityNode, seconds: float) -> None:
+        run_nft(pair.network, PHONES_NAMESPACE, _ROUTER_DOWN_TABLE)
+        router_is_back_at = time.monotonic() + VRRP_ROUTER_FAILOVER_S
+        with (
+            pair.filtering(PHONES_NAMESPACE, build_input_filter("backup", f"ip daddr {ROUTER_IP} drop")),
+            pair.powered_off(pair.active_node if is_active else pair.standby_node),
+        ):
+            time.sleep(max(router_is_back_at - time.monotonic(), 0))
+            run_nft(pair.network, PHONES_NAMESPACE, "delete table bridge uplink")
+            time.sleep(seconds)
+
+    return inject
+
+
+def _reboot_office_switch(pair: PartitionedPair, _node: HighAvailabilityNode, seconds: float) -> None:
+    for state, delay_s in (("down", seconds), ("up", 0)):
+        pair.network.run_ip_command(PHONES_NAMESPACE, "link", "set", "office", state)
         time.sleep(delay_s)
 
 
@@ -162,15 +247,20 @@ NODE_FAULTS: Final[dict[str, Fault]] = {
     "cluster-link-only": _filter_node(_ALL_BUT_REPLICATION, _ALL_BUT_REPLICATION),
     "flapping": _flap,
     "frozen": _freeze,
+    "paused": _pause,
+    "host-firewall": _close_host_firewall,
+    "hypervisor": _lose_hypervisor,
 }
 FIREWALL_FAULTS: Final[dict[str, Fault]] = {
     "no-vrrp": _filter_both(*_VRRP),
     "no-replication": _filter_both(*_REPLICATION),
     "neither": _filter_both(*_VRRP, *_REPLICATION),
+    "office-switch": _reboot_office_switch,
 }
 WITNESS_FAULTS: Final[dict[str, Fault]] = {
     "unreachable": _filter_both(f"ip daddr {_WITNESS_IP} drop"),
     "restarted": _restart_witness,
 }
 SWITCH_FAULTS: Final[dict[str, Fault]] = {"rebooted": _reboot_switch}
+RACK_FAULTS: Final[dict[str, Fault]] = {"with-active": _lose_rack(True), "with-standby": _lose_rack(False)}
 SPLIT_FAULTS: Final[dict[str, Fault]] = {"total": _split}
