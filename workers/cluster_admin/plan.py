@@ -182,6 +182,7 @@ class Planner:
                 reason,
                 *self._describe(theirs, new, lost),
                 f"To keep the files of node {number}, run the command there. To overwrite them, add --force.",
+                "If that machine is new, set it up with `sipherd cluster join`.",
             ]
         if common is peer.log[-1]:
             reason = f"node {number} has an edit since version {common.number}, which this would overwrite:"

@@ -17,9 +17,16 @@ from pydantic import Base64Bytes, BaseModel, ValidationError
 
 from proxy.errors import SipherdError
 from workers.backup.databases import list_sqlite_files
-from workers.cluster_admin.file_sets import list_shared_files, list_used_files, require_shared_config
+from workers.cluster_admin.file_sets import (
+    IGNORE_FILE,
+    list_shared_files,
+    list_used_files,
+    require_shared_config,
+    take_snapshot,
+)
 from workers.cluster_admin.node_files import Change, NodeFiles
 from workers.cluster_admin.versions import (
+    Contents,
     FileEntry,
     Version,
     compute_digest,
@@ -62,11 +69,10 @@ def export_config(path: Path) -> tuple[str, list[str]]:
     config = load_config(path, NeededSecrets.NONE)
     require_shared_config(config)
     directory = config.path.parent
-    files = NodeFiles(directory, config.node.runtime_dir)
-    with files.locked("`sipherd cluster export`"):
-        files.record_version(list_shared_files(config), config.node.id, find_operator_name())
-        log = files.state.log
-        contents = files.read_contents(list_digests(version.files for version in log))
+    shared = list_shared_files(config)
+    if config.path.name not in shared:
+        raise SipherdError(f"{IGNORE_FILE} lists {config.path.name}, so each node needs one of its own")
+    log, contents = _read_versions(config, shared)
     names = [name for name in log[-1].files if not os.path.isabs(name) and name != config.path.name]
     export = _Export.model_construct(
         config=read_config_text(path),
@@ -80,6 +86,20 @@ def export_config(path: Path) -> tuple[str, list[str]]:
     )
     outside = sorted({file for file in list_used_files(config) if not file.is_relative_to(directory)})
     return export.model_dump_json(), [f"{file} is outside {directory}: copy it yourself." for file in outside]
+
+
+def _read_versions(config: Config, shared: list[str]) -> tuple[list[Version], Contents]:
+    """Return this node's versions, which end with the present files, and their contents."""
+    files = NodeFiles(config.path.parent, config.node.runtime_dir)
+    try:
+        with files.locked("`sipherd cluster export`"):
+            files.record_version(shared, config.node.id, find_operator_name())
+            return files.state.log, files.read_contents(list_digests(version.files for version in files.state.log))
+    except PermissionError:  # a user who may read the configuration, but not the versions
+        snapshot = take_snapshot(config.path.parent, shared)
+        return [
+            create_version([], snapshot.files, config.node.id, find_operator_name(), time.time())
+        ], snapshot.contents
 
 
 def join_cluster(path: Path, data: bytes, node_id: int | None, keepalived_file: Path) -> list[str]:
