@@ -9,6 +9,8 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -201,3 +203,40 @@ def test_tutorials_pair_grows_by_a_second_one(create_machines):
     for node, command in zip((first, third, fourth), find_commands("growth.md", "sipherd cluster"), strict=False):
         machines.run(node, command)
     check_two_pairs(machines, ["192.0.2.100", "192.0.2.200"])
+
+
+def test_switchover_spreads_two_virtual_ips(create_machines):
+    machines = create_machines(PAIR)
+    first, second = machines.nodes
+    config = read_toml("ha-virtual-ip.md").replace(
+        '"10.0.0.10" } }', '"10.0.0.10" }, other = { address = "10.0.0.11" } }'
+    )
+    set_up_first_pair(machines, config)
+    machines.start(peer_count=1)
+    owners, is_done = {}, threading.Event()
+
+    def follow_leases():
+        """Keep each address on a node that may have it, as keepalived does."""
+        while not is_done.wait(0.1):
+            leases = [(node, lease) for node in machines.nodes for lease in node.failover().get("leases", ())]
+            for address in {lease["address"] for _, lease in leases}:
+                allowed = [node for node, x in leases if x["address"] == address and x["may_have_address"]]
+                if address in owners and owners[address] not in allowed:
+                    first.network.run_ip_command(
+                        owners.pop(address).number, "addr", "del", f"{address}/32", "dev", "eth0"
+                    )
+                if allowed and address not in owners:
+                    first.network.run_ip_command(allowed[0].number, "addr", "add", f"{address}/32", "dev", "eth0")
+                    owners[address] = allowed[0]
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(follow_leases)
+        try:
+            wait_for(lambda: all(node.failover().get("ready") for node in machines.nodes), 60)
+            machines.run(second, "sipherd cluster switchover --to 1")
+            machines.run(second, "sipherd cluster switchover --tag other --to 2")
+            assert owners == {"10.0.0.10": first, "10.0.0.11": second}
+            machines.run(first, "sipherd cluster switchover --tag other")
+            assert owners == {"10.0.0.10": first, "10.0.0.11": first}
+        finally:
+            is_done.set()

@@ -114,17 +114,18 @@ def cluster_versions(init: bool, as_json: bool, config: Path) -> None:
     declare_argument(
         "--to", type=int, metavar="NODE", help="the ID of the node that is to serve; it may do so already"
     ),
+    declare_argument("--tag", default="", metavar="NAME", help="move only the virtual IP of this sharing tag"),
     _IGNORE_ARGUMENT,
     JSON_ARGUMENT,
     CONFIG_ARGUMENT,
 )
-def cluster_switchover(to: int | None, ignore: list[str], as_json: bool, config: Path) -> None:
+def cluster_switchover(to: int | None, tag: str, ignore: list[str], as_json: bool, config: Path) -> None:
     """Move the service to the other node, and wait until that serves. Exit status 1 if it is not ready."""
     from workers.cluster_admin.switchover import ServiceMover
 
     with reporting_change(as_json) as report:
         mover = ServiceMover(runtime_dir(config), ignore)
-        _report_outcome(report, mover.switch_over(to), mover.holder)
+        _report_outcome(report, mover.switch_over(to, tag), mover.holder)
 
 
 @register_subcommand(

@@ -271,8 +271,8 @@ class ApplyRun:
         """Move the service off a node that is about to restart."""
         if not any(each.state.is_active for each in self._nodes) or not self._own.state.is_running:
             return
-        if (mover := self._find_mover()) and mover.holder == node.number:
-            self._say(mover.switch_over(timeout_s=_REJOIN_TIMEOUT_S).text)
+        if (mover := self._find_mover()) and (moved := mover.vacate(node.number, _REJOIN_TIMEOUT_S)):
+            self._say(moved)
 
     def _finish(self) -> None:
         for node in reversed(self._nodes):

@@ -94,7 +94,7 @@ class ServiceMover:
 
     @property
     def holder(self) -> int:
-        """The node that serves, as of the last status; 0 if none does."""
+        """The node that has the first virtual IP's lease, as of the last status; 0 if none does."""
         return int(self._failover["leases"][0]["holder"])
 
     def _require_virtual_ip(self) -> None:
@@ -108,7 +108,7 @@ class ServiceMover:
             problem
             for problem in list_problems(self._failover)
             if not (problem.node == leaving and problem.kind in _FAULTS_THAT_A_SWITCHOVER_LEAVES)
-            and problem.kind not in self._ignored_kinds
+            and problem.kind not in (ProblemKind.WITNESS, *self._ignored_kinds)  # a handover needs no witness
         ]
 
     def require_successor(self, leaving: int, timeout_s: float = _READINESS_TIMEOUT_S) -> None:
@@ -128,43 +128,78 @@ class ServiceMover:
                 advice = ""  # that node would not take over anyway
             raise SipherdError(f"no other node is ready to replace node {leaving}: {reasons}{advice}")
 
-    def switch_over(self, to_node: int | None = None, timeout_s: float = _READINESS_TIMEOUT_S) -> Outcome:
-        """Move the service to another node, or make sure that `to_node` has it. Wait until that node serves."""
+    def switch_over(
+        self, to_node: int | None = None, tag: str = "", timeout_s: float = _READINESS_TIMEOUT_S
+    ) -> Outcome:
+        """Move the service to another node, or make sure that `to_node` has it. Wait until that node serves.
+
+        With `tag`, move only that sharing tag's virtual IP.
+        """
         self._require_virtual_ip()
         members = [member["node_id"] for member in self._failover["members"]]
         if to_node is not None and to_node not in members:
             raise SipherdError(f"there is no node {to_node}: the nodes are {', '.join(map(str, members))}")
-        if not wait_for(lambda: self._read_status()["leases"][0]["holder"], timeout_s):
+        if tag and tag not in self._read_holders():
+            raise SipherdError(
+                f"there is no sharing tag {tag} with a virtual IP, only {', '.join(self._read_holders())}"
+            )
+        tags = [tag] if tag else list(self._read_holders())
+        if not wait_for(lambda: all(self._read_holders()[each] for each in tags), timeout_s):
             raise SipherdError(f"no node serves: {self._failover['leases'][0]['reason'] or 'see cluster_status'}")
-        leaving = self.holder
-        if leaving == to_node:
-            return Outcome(False, f"Node {to_node} already serves.")
+        holders = {each: holder for each, holder in self._read_holders().items() if each in tags}
+        leaving = [holders[tags[0]]] if to_node is None else sorted(set(holders.values()) - {to_node})
+        if not leaving:
+            return Outcome(False, f"Node {to_node} already serves{f' {tag}' if tag else ''}.")
+        lines = [self._move(node, [each for each in tags if holders[each] == node], timeout_s) for node in leaving]
+        if to_node is not None and (others := {self._read_holders()[each] for each in tags} - {to_node}):
+            raise SipherdError(f"node {min(others)} has taken over, not node {to_node}: put it into maintenance first")
+        return Outcome(True, "\n".join(lines))
+
+    def _read_holders(self) -> dict[str, int]:
+        """Return the holder of each sharing tag's lease, or 0."""
+        return {lease["tag"]: lease["holder"] for lease in self._read_status()["leases"]}
+
+    def _move(self, leaving: int, tags: list[str], timeout_s: float) -> str:
+        """Move virtual IPs off a node, wait until another one has them, and return a line that says so."""
         self.require_successor(leaving, timeout_s)
-        call_server(self._directory, "cluster_hand_over")
-        text = self._wait_until_replaced(leaving)
-        if to_node not in (None, self.holder):
-            raise SipherdError(f"node {self.holder} has taken over, not node {to_node}: put it into maintenance first")
-        return Outcome(True, text)
+        has_several = len(self._failover["leases"]) > 1
+        for tag in tags:
+            call_server(self._directory, "cluster_hand_over", *([tag] if has_several else []))
 
-    def _wait_until_replaced(self, leaving: int) -> str:
         def is_replaced() -> bool:
-            self._read_status()
-            is_misplaced = any(problem.kind == ProblemKind.VIRTUAL_IP for problem in list_problems(self._failover))
-            holders = [node["node_id"] for node in self._failover["members"] if node["has_virtual_ip"]]
-            return self.holder != leaving and holders == [self.holder] and not is_misplaced
+            leases = [lease for lease in self._read_status()["leases"] if lease["tag"] in tags]
+            return all(lease["holder"] != leaving and self._has_address(lease) for lease in leases)
 
-        if not wait_for(is_replaced, _SWITCHOVER_TIMEOUT_S):
-            state = f"node {leaving} still serves" if self.holder == leaving else "; ".join(self._failover["problems"])
+        is_done = wait_for(is_replaced, _SWITCHOVER_TIMEOUT_S)
+        holders = [self._read_holders()[tag] for tag in tags]
+        if not is_done:
+            state = f"node {leaving} still serves" if leaving in holders else "; ".join(self._failover["problems"])
             raise SipherdError(f"no other node has taken the virtual IP, check its keepalived: {state}")
-        return f"Node {self.holder} serves now, in place of node {leaving}."
+        what = f" {' and '.join(tags)}" if has_several else ""
+        return f"Node {holders[0]} serves{what} now, in place of node {leaving}."
+
+    def _has_address(self, lease: dict[str, Any]) -> bool:
+        """Return True if a lease's holder, and no other node, has its virtual IP."""
+        owners = [member["node_id"] for member in self._failover["members"] if member["has_virtual_ip"]]
+        if any(problem.kind == ProblemKind.VIRTUAL_IP for problem in list_problems(self._failover)):
+            return False
+        if len(self._failover["leases"]) == 1:
+            return owners == [lease["holder"]]
+        # The status does not say which of several addresses a node has, so this host's own ones decide.
+        return lease["holder"] in owners and is_assigned_address(lease["address"]) == (lease["holder"] == self._own_id)
+
+    def vacate(self, node: int, timeout_s: float = _READINESS_TIMEOUT_S) -> str:
+        """Move all virtual IPs off a node. Return a line that says so, or "" if it has none."""
+        tags = [tag for tag, holder in self._read_holders().items() if holder == node]
+        return self._move(node, tags, timeout_s) if tags else ""
 
     def begin_maintenance(self) -> Outcome:
         """Take this node out of service until `end_maintenance`."""
         self._require_virtual_ip()
         has_changed = not self._failover["maintenance"]
         lines = []
-        if self.holder == self._own_id:
-            lines.append(self.switch_over().text)
+        if moved := self.vacate(self._own_id):
+            lines.append(moved)
         elif has_changed:
             self.require_successor(self._own_id)
         call_server(self._directory, "cluster_maintenance", 1)
@@ -207,7 +242,7 @@ class ServiceMover:
             reasons = "; ".join(self._failover["problems"]) or self._failover["leases"][0]["reason"]
             raise SipherdError(f"maintenance is off, but no node serves: {reasons}")
         wait_for(self._has_settled, _SETTLING_TIMEOUT_S)
-        if self.holder == self._own_id:
+        if self._own_id in self._read_holders().values():
             role = "serves"
         else:
             role = "is the standby, and ready to take over" if self._failover["ready"] else "is the standby"
@@ -215,14 +250,13 @@ class ServiceMover:
         return Outcome(has_changed, f"Node {self._own_id} {role}.", warnings)
 
     def _is_any_node_serving(self) -> bool:
-        members = self._read_status()["members"]
-        return any(member["node_id"] == self.holder and member["has_virtual_ip"] for member in members)
+        return all(map(self._has_address, self._read_status()["leases"]))
 
     def _has_settled(self) -> bool:
         """Return True if the remaining problems are none that the end of maintenance would solve."""
         self._read_status()
         return not any(
             problem.kind in _PASSING_PROBLEMS
-            or (problem.node == self._own_id and problem.kind != ProblemKind.DIFFERENCE)
+            or (problem.node == self._own_id and problem.kind not in (ProblemKind.DIFFERENCE, ProblemKind.WITNESS))
             for problem in list_problems(self._failover)
         )

@@ -138,7 +138,8 @@ class PeerCommandRelay:
         return True
 
     def _select_nodes(self, request: PeerRequest) -> set[int]:
-        clusters, tag = self._topology.clusters.values(), self._context.config.dialog.sharing_tag
+        clusters = self._topology.clusters.values()
+        tag = request.tag or self._context.config.dialog.sharing_tag
         if not request.is_for_active_node:
             return {node for cluster in clusters for node in cluster.link_by_peer}
         tags = [cluster.sharing_tags.get(tag) for cluster in clusters if tag in cluster.sharing_tags.names]

@@ -38,10 +38,11 @@ class PeerRequest(NamedTuple):
     is_for_active_node: bool = False  # only for the peer on which the dialogs' sharing tag is active, if any
     lasting_key: str = ""  # this and `ends`: see workers/clusterer/lasting_commands.py
     ends: str = ""
+    tag: str = ""  # for `is_for_active_node`: a sharing tag other than the dialogs'
 
     def encode(self) -> list[Any]:
         """Return the fields for the clusterer. During an upgrade it may be version 1.2, which accepts four."""
-        return list(self if self.lasting_key else self[:4])
+        return list(self if any(self[4:]) else self[:4])
 
 
 class PeerOutcome(NamedTuple):

@@ -13,7 +13,6 @@ from workers.cluster_admin.file_sets import read_ignore_patterns
 from workers.cluster_admin.history import store_first_version
 from workers.cluster_admin.messages import Request, Response
 from workers.cluster_admin.plan import ApplyOptions, SharingRules
-from workers.cluster_admin.switchover import Outcome
 
 CONFIG = """[node]
 id = "file:node.id"
@@ -134,9 +133,11 @@ class SimulatedCluster:
     def require_successor(self, leaving: int) -> None:
         pass
 
-    def switch_over(self, timeout_s: float) -> Outcome:
+    def vacate(self, node: int, timeout_s: float) -> str:
+        if node != self.holder:
+            return ""
         self.holder = self.holder % len(self.nodes) + 1
-        return Outcome(True, "switched")
+        return "switched"
 
     def apply(self, at: int = 1, **options) -> dict:
         """Run the command on a node, and return its JSON output."""

@@ -139,7 +139,8 @@ class CommandRegistry(CommandGroup):
                 raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
             declaration = get_declaration(self._commands[change[0]])
             key = declaration.build_lasting_key(*change)
-            request = PeerRequest(change[0], params, operator.name_for_peers, lasting_key=key, ends=declaration.ends)
+            tag = str(change[1].get("tag", "")) if declaration.scope == Scope.ACTIVE_NODE else ""
+            request = PeerRequest(change[0], params, operator.name_for_peers, False, key, declaration.ends, tag)
             call = partial(self.call, name, params)
             run = ClusterWideChange(self._process_context, declaration, request, call, pending)
             response, result = run.run_for_peer() if operator.is_peer else run.run(), "OK"

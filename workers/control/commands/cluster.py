@@ -187,10 +187,14 @@ class ClusterCommands(CommandGroup):
         """
         return self._send_to_clusterer("activate", tag=tag)
 
-    @command(changes=True, scope=Scope.ACTIVE_NODE)
-    def cluster_hand_over(self) -> str:
+    @command(
+        changes=True,
+        scope=Scope.ACTIVE_NODE,
+        parameters={"tag": "Hand over only the virtual IP of this sharing tag, on the node that has it."},
+    )
+    def cluster_hand_over(self, tag: str = "") -> str:
         """Give the virtual IP and its lease to a peer. This node takes them back if no peer has after five seconds."""
-        return self._send_to_clusterer("hand_over")
+        return self._send_to_clusterer("hand_over", **({"tag": tag} if tag else {}))
 
     @command(changes=True, scope=Scope.THIS_NODE, parameters={"status": "1 begins maintenance, and 0 ends it."})
     def cluster_maintenance(self, status: int) -> str:

@@ -40,7 +40,7 @@ class Scope(Enum):
 
     THIS_NODE = "this node"  # it concerns this node's processes, connections, databases or cluster links
     EVERY_NODE = "every node"  # each node has its own copy of the state
-    ACTIVE_NODE = "active node"  # it acts on calls, so a standby forwards it
+    ACTIVE_NODE = "active node"  # a standby forwards it to the node with the dialogs' tag, or its parameter `tag`
     REPLICATED = "replicated"  # it writes to a replicated table, and waits until the peers have the change
 
 

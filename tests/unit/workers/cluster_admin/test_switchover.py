@@ -35,7 +35,7 @@ class Server:
             "problems": [text for _, _, text in self.problems],
             "problem_details": [{"kind": kind, "node": node, "text": text} for kind, node, text in self.problems],
             "maintenance": False,
-            "leases": [{"holder": self.holder, "reason": ""}],
+            "leases": [{"tag": "vip", "holder": self.holder, "reason": ""}],
             "members": [{"node_id": node, "has_virtual_ip": node == self.address_holder} for node in (1, 2)],
         }
         return {"Failover": failover, "Clusters": [{"node_id": 1}]}
@@ -50,7 +50,7 @@ def server(monkeypatch):
     return server
 
 
-@pytest.mark.parametrize("problems", [[], [("impaired", 1, "no media relay responds")]])
+@pytest.mark.parametrize("problems", [[], [("impaired", 1, "no media relay")], [("witness", 2, "it is silent")]])
 def test_switchover_waits_for_the_address_and_may_leave_a_faulty_node(server, problems):
     server.problems = problems
     assert ServiceMover(Path()).switch_over().text == "Node 2 serves now, in place of node 1."
@@ -111,3 +111,32 @@ def test_end_of_maintenance_succeeds_without_the_peer_but_not_without_service(se
     server.holder = 0
     with pytest.raises(SipherdError, match="maintenance is off, but no node serves"):
         ServiceMover(Path()).end_maintenance()
+
+
+@pytest.mark.parametrize(
+    ("before", "action", "after"),
+    [
+        ({"a": 1, "b": 1}, lambda mover: mover.switch_over(tag="b"), {"a": 1, "b": 2}),
+        ({"a": 1, "b": 2}, lambda mover: mover.switch_over(2, "b"), {"a": 1, "b": 2}),
+        ({"a": 1, "b": 2}, lambda mover: mover.switch_over(1), {"a": 1, "b": 1}),
+        ({"a": 1, "b": 1}, lambda mover: mover.switch_over(), {"a": 2, "b": 2}),
+        ({"a": 2, "b": 1}, lambda mover: mover.begin_maintenance(), {"a": 2, "b": 2}),
+    ],
+)
+def test_two_virtual_ips_move_separately(server, monkeypatch, before, action, after):
+    holders = dict(before)
+
+    def call(directory, method, *params):
+        if method == "cluster_hand_over":
+            holders[params[0]] = 3 - holders[params[0]]
+        result = server.call(directory, method, *params)
+        if method == "cluster_status":
+            failover = result["Failover"]
+            failover["leases"] = [{"tag": tag, "address": tag, "holder": node} for tag, node in holders.items()]
+            for member in failover["members"]:
+                member["has_virtual_ip"] = member["node_id"] in holders.values()
+        return result
+
+    monkeypatch.setattr(switchover, "call_server", call)
+    monkeypatch.setattr(switchover, "is_assigned_address", lambda address: holders.get(address) == 1)
+    assert (action(ServiceMover(Path())).has_changed, holders) == (before != after, after)
