@@ -1,4 +1,4 @@
-"""Pytest plugin that lists failed and skipped tests in files, for the summary of ./test."""
+"""Pytest plugin that lists the tests by their outcome in files, for the progress and the totals of ./test."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 
 class OutcomeLog:
-    """Appends one line per test to PREFIX.failed or PREFIX.skipped."""
+    """Appends one line per test to PREFIX.passed, PREFIX.failed or PREFIX.skipped."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
 
     def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
-        if report.passed:
+        if report.passed and report.when != "call":
             return
         line = report.nodeid
         if report.skipped:

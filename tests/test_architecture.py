@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.imports import scan_imports
+
 ROOT = Path(__file__).resolve().parent.parent
 
 # A package may import only from itself and from earlier rows, not from its own row.
@@ -144,9 +146,6 @@ EXTERN = {
     "proxy/core/runner.pxd": "PyIter_Send, which ends without an exception",
 }
 
-FROM = re.compile(r"^\s*from\s+([\w.]+)\s+c?import\s+(?:\(([^)]*)\)|([^#\n]*))", re.MULTILINE)
-PLAIN = re.compile(r"^\s*c?import\s+([\w., ]+)", re.MULTILINE)
-
 
 @cache
 def sources() -> list[Path]:
@@ -177,24 +176,12 @@ def imports_in(path: Path) -> tuple[list[str], list[str]]:
     """Return a file's runtime imports and its `if TYPE_CHECKING` imports separately."""
     text = path.read_text(encoding="utf-8")
     if path.suffix not in {".py", ".pyi"}:
-        return list(cython_imports(text)), []
+        return list(scan_imports(text)), []
     found: tuple[list[str], list[str]] = [], []
     for each in ast.parse(text).body:
         for_types = isinstance(each, ast.If) and ast.unparse(each.test) == "TYPE_CHECKING"
         found[for_types].extend(python_imports(each, module_name(path)))
     return found
-
-
-def cython_imports(text: str) -> Iterator[str]:
-    """Yield the imports and cimports in Cython source text."""
-    for name, in_parentheses, on_the_line in FROM.findall(text):
-        yield name
-        for part in (in_parentheses or on_the_line).split(","):
-            if word := part.split(" as ")[0].strip():
-                yield f"{name}.{word}"
-    for names in PLAIN.findall(text):
-        for part in names.split(","):
-            yield part.split(" as ")[0].strip()
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:

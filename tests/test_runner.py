@@ -1,4 +1,4 @@
-"""./test repeats only server tests, reports repeats and skips, and limits the time of a test."""
+"""./test repeats only server tests, reports totals, selects tests by a change, and limits the time of a test."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+
+from tests.affected import find_affected_tests
 
 ROOT = Path(__file__).resolve().parent.parent
 FLAKY = """
@@ -41,7 +45,7 @@ getconf() {{ echo 0; }}
 def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess.CompletedProcess[str]:
     """Run ./test, reduced to the group of one directory, on a test that fails only once."""
     script = (ROOT / "test").read_text().replace("\\\n", "")
-    script = re.sub(rf"(?m)^    (?:server_)?group (?=\w)(?!\w+ \d+ \S+ {test_directory}$).*\n", "", script)
+    script = re.sub(rf"(?m)^    +(?:server_)?group (?=\w)(?!\w+ \d+ \S+ {test_directory}$).*", ":", script)
     (directory / "test").write_text(script)
     (directory / ".ci").mkdir()
     (directory / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
@@ -60,22 +64,54 @@ def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess
 def test_server_test_is_repeated_and_listed(tmp_path):
     done = run_script_on_flaky_test(tmp_path, "tests/storage")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stderr.splitlines()[-5:] == [
-        "==> Skipped tests: 1",
-        "    tests/storage/test_one.py::test_skipped (no such program)",
-        "==> Tests that failed and were repeated: 1",
-        "    tests/storage/test_one.py::test_flaky",
-        "==> Passed, but only after the repeats above",
-    ]
+    assert done.stderr.splitlines()[-1] == "    tests/storage/test_one.py::test_flaky"
+    assert done.stdout.splitlines()[-1] == "1 passed, 0 failed, 1 skipped"
+    skipped = (tmp_path / "build/skipped-tests.txt").read_text()
+    assert skipped == "tests/storage/test_one.py::test_skipped (no such program)\n"
 
 
 def test_other_failure_is_final(tmp_path):
     done = run_script_on_flaky_test(tmp_path, "tests/shm")
     assert done.returncode == 1
-    assert done.stderr.splitlines()[-2:] == [
-        "==> Tests that failed and were repeated: 0",
-        "failed: pytest -q tests/shm; ",
-    ]
+    assert done.stderr.splitlines()[-1] == "==> Failed: pytest -q tests/shm; "
+    assert done.stdout.splitlines()[-1] == "0 passed, 1 failed, 1 skipped"
+
+
+SOURCES = {
+    "proxy/sip/uri.py": "",
+    "proxy/sip/uri.pxd": "",
+    "proxy/core/route.py": "from proxy.sip import uri",
+    "loadtests/speed/idle.py": "",
+    "tests/support/phones.py": "import proxy.core.route",
+    "tests/unit/core/conftest.py": "from tests.support.phones import Phone",
+    "tests/unit/core/test_route.py": "",
+    "tests/unit/sip/test_uri.py": "from proxy.sip.uri import parse_uri",
+    "tests/unit/loadtests/test_idle.py": "from loadtests.speed import idle",
+    "tests/examples/test_alerts.py": 'RULES = "conf/alerts.yml"',
+    "tests/scenarios/test_flows.py": "",
+    "tests/e2e/test_calls.py": "",
+    "tests/test_tidy.py": "",
+}
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ("", ""),
+        ("proxy/sip/uri.pxd", "calls route tidy uri"),
+        ("proxy/core/route.py", "calls route tidy"),
+        ("proxy/sip/__init__.py", "calls route tidy uri"),
+        ("loadtests/speed/idle.py", "idle tidy"),
+        ("tests/unit/sip/test_uri.py", "tidy uri"),
+        ("conf/alerts.yml", "alerts tidy"),
+        ("tests/scenarios/forking/parallel", "flows tidy"),
+        ("docs/glossary.md", "tidy"),
+        ("setup.py", "alerts calls flows idle route tidy uri"),
+    ],
+)
+def test_change_selects_the_tests_that_import_or_read_it(changed, expected):
+    names = (Path(path).stem.removeprefix("test_") for path in find_affected_tests(changed.split(), SOURCES))
+    assert sorted(names) == expected.split()
 
 
 def packages_for(*arguments):
