@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 
-from proxy.constants import ALLOW_HEADER_LINE
+from proxy.constants import ALLOW_HEADER_LINE, UDP
 from proxy.core.client_request import UacRequest
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.results import (
     REASON_GATEWAY_HAS_NO_ADDRESS,
     REASON_NO_RESPONSE,
+    REASON_UNREACHABLE,
     STATUS_UNAVAILABLE,
     log_gateway_state,
 )
@@ -59,6 +60,7 @@ class _GatewayProbe(TimerOwner):
         branch_seed = b"%b %d" % (self.call_id, address_index)
         report = partial(self._on_result, address_index)
         self.request = UacRequest(self.worker, "OPTIONS", branch_seed, build, report)
+        self.request.on_undeliverable = partial(self._on_result, address_index, STATUS_UNAVAILABLE, True)
         self.request.addresses, self.request.address_index = addresses, address_index
         self.worker.transaction_layer.timers.start(self.worker.now, _PROBE_TIMEOUT_S, self, address_index)
         self.request.send_to(gateway.uri, gateway.socket, gateway.advertised_hostport)
@@ -67,7 +69,7 @@ class _GatewayProbe(TimerOwner):
         """Handle an OPTIONS ping that got no response; `timer` is the index of the address it went to."""
         self._on_result(timer, 0)
 
-    def _on_result(self, address_index: int, status: int) -> None:
+    def _on_result(self, address_index: int, status: int, is_undeliverable: bool = False) -> None:
         """Handle one address's result: try the next address or update the gateway's health.
 
         The statuses 408 and 503 may be locally generated.
@@ -95,6 +97,11 @@ class _GatewayProbe(TimerOwner):
             has_changed = health.record_gateway_success(
                 gateways.state_table, gateway.state_table_row, now_ms, wall_ms, True
             )
+        elif is_undeliverable and _has_tried_to_connect(request):
+            # A gateway that merely ignores OPTIONS still accepts connections, so this counts like a failed call.
+            has_changed = health.record_gateway_failure(
+                gateways.state_table, gateway.state_table_row, REASON_UNREACHABLE, wall_ms
+            )
         else:
             reason = (
                 REASON_NO_RESPONSE
@@ -106,6 +113,10 @@ class _GatewayProbe(TimerOwner):
             )
         if has_changed:
             log_gateway_state(self.worker, gateway)
+
+
+def _has_tried_to_connect(request: UacRequest) -> bool:
+    return request.client_transaction is not None and request.client_transaction.address.transport != UDP
 
 
 def build_options_ping(uri: bytes, call_id: bytes, method: str, via: bytes, local_hostport: bytes) -> bytes:

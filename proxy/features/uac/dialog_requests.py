@@ -61,6 +61,8 @@ from proxy.versions.hlc import version_timestamp_ms
 DIALOG_GONE_STATUSES = frozenset({408, 481})
 _PING_481_DELAY_S = 0.75  # enough for one retransmission of a BYE
 _REFRESH_RECHECK_S = 5  # a refresh is due again until it has a result, because its worker may crash
+# These come from a proxy or load balancer in front of the party, or from this server if it cannot send the ping.
+_NO_EVIDENCE_STATUSES = (502, 503, 504)
 _FLOW_FAILED_STATUSES = (STATUS_FLOW_FAILED, 480)  # from the proxy that held the connection to a phone
 # a node that runs a transfer changes its record every two or three seconds
 _PEER_TRANSFER_IDLE_TIMEOUT_MS = 5_000
@@ -258,7 +260,7 @@ class InDialogSender(ByeSender):
             self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, end_call, 0)
         elif status == STATUS_TIMEOUT:
             self._on_ping_result(party.reference, reason, sent_epoch, status)
-        elif status:
+        elif status and status not in _NO_EVIDENCE_STATUSES:
             if party.dialog.get_optional_field(UNREACHABLE_FIELD):
                 party.update_or_retry(put_unreachable_since, 0)
             if is_witness(party):

@@ -11,7 +11,9 @@ from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
 from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS_FIELD, IS_DOWN_FIELD, LAST_RESPONSE_AT_FIELD
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
+from tests.support.calls.world import World
 from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
+from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -172,3 +174,15 @@ def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):
         {}, worker.features[Gateways].state_table, worker.features[Gateways].random_float_function
     )
     assert (probed.kit.answer(datagram, 200), probed.kit.log) == ([], [])
+
+
+def test_refused_connection_counts_although_the_gateway_has_never_responded_to_a_ping(tmp_path):
+    world = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
+    FakeGateways(world, {"c": {"members": {"north": {"uri": "sip:192.0.2.50;transport=tcp"}}}}, {})
+    table = world.worker.features[Gateways].state_table
+    health.record_gateway_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
+    world.unreachable_addresses.add(address("192.0.2.50:5060;transport=tcp"))
+    for number in range(3):
+        GatewayProber(world.worker).send_options_ping(b"probe%d@here\0north" % number)
+        assert not world.collect_sent_messages()
+    assert world.log.events == [("warning", "gateway is down", {"gateway": "north", "reason": b"unreachable"})]
