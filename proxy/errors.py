@@ -123,3 +123,7 @@ class RequestRejected(BadMessage):
 
 class UnknownDialogProfile(SipherdError):
     """A dialog profile, or a profile value, that the configuration does not define."""
+
+
+class CannotRecord(SipherdError):
+    """A call in progress cannot be recorded as requested."""

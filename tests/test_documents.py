@@ -94,7 +94,7 @@ SNIPPETS = [
 @pytest.mark.parametrize(("page", "text"), SETTINGS)
 def test_every_settings_example_is_valid(page, text, tmp_path):
     certificate(tmp_path, "sip.example.com", stem="tls")
-    for key in ("AuthKey_ABC123DEFG.p8", "service-account.json"):
+    for key in ("AuthKey_ABC123DEFG.p8", "service-account.json", "routing.py"):
         (tmp_path / key).touch()
     for secret in re.findall(r'"file:([\w.]+)"', text):
         (tmp_path / secret).write_text("1" if secret == "node.id" else secret * 2)

@@ -16,7 +16,7 @@ EXEMPT = {
     "proxy/features/auth/authentication.py::challenge_for_credentials": "diagnosis.py finds the unknown domain",
     "proxy/features/b2bua/refer_handler.py": "in-dialog requests",
     "proxy/features/new_bindings/replication_wait.py": "sends only 200",
-    "proxy/features/recording/recorder.py::_relay_to_next_recorder": "the server's own INVITE to a recorder",
+    "proxy/features/recording/recorder_set.py::route_invite": "the server's own INVITE to a recorder",
     "proxy/features/recording/recorder_requests.py::respond_to_recorder": "in-dialog requests",
     "proxy/features/sql_location/delayed_responses.py::send_responses_for_stored_bindings": "sends only 200",
     "proxy/features/toll_fraud/refer.py": "has its own history event",

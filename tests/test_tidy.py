@@ -37,9 +37,6 @@ ALLOWED_SLEEPS = {
     "workers/control/upgrade.py::upgrade_server": "in the command: until the upgrade has ended",
     "workers/cluster_admin/switchover.py::wait_for": "in the command: until a node is ready, or serves",
     "workers/control/stop.py::stop_server": "in the command: until the server has ended",
-    "workers/control/commands/recording.py::RecordingCommands._set_paused": (
-        "in the control process, 20 ms and at most two seconds: until the relay has confirmed a pause"
-    ),
     "workers/storage/database.py::Database.run_in_transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"
     ),

@@ -13,13 +13,15 @@ from proxy.dialog.layout import FLAG_RECORDED
 from proxy.dialog.view import DialogView
 
 _FIELD: Final = b"siprec"
+# The history is written as soon as a call ends, which is before the recorder confirms the last second.
+_MAX_AWAITED_CONFIRMATION_MS: Final = 2_000
 
 
 class RecordingPhase(IntEnum):
     """What happens to an answered call's audio. The values are stored."""
 
     UNRECORDED = 0
-    RECORDING = 1
+    RECORDING = 1  # as far as is known; each confirmation moves the start of the phase forward
     PAUSED = 2
     IDLE = 3  # the call has only one party, or the call that is bridged to it records both
 
@@ -36,6 +38,12 @@ class RecordingState(SerializableDialogData):
     session_id: bytes = b""  # in the metadata
     requested_ms: int = 0  # of two bridged calls, the earlier one records
     wants_pause: int = 0
+    network: bytes = b""  # the relay's interface towards the recorders, if the policy names one
+    caller: bytes = b""  # the name-addr that the policy has set for the metadata
+    callee: bytes = b""
+    started_ms: int = 0  # 0 unless the recording was started in mid-call
+    max_gap_ms: int = 0  # a longer gap ends the call; 0: none does
+    has_ended_call: int = 0
     # The recorder.
     leg_key: bytes = b""
     invite_count: int = 0
@@ -47,6 +55,9 @@ class RecordingState(SerializableDialogData):
     relay_call_id: bytes = b""
     source_tags: bytes = b""  # a list, in the order of the labels
     subscribed_digest: bytes = b""  # of the SDPs for which the subscriptions are complete
+    subscription_id: int = 0  # in their tags; 0 for a call's first ones
+    plan_digest: bytes = b""  # of what they were requested with, such as the interface and the crypto suites
+    unsent_streams: bytes = b""  # the indexes of the streams that the recorder does not take, one per byte
     # The accounts.
     phase: int = RecordingPhase.UNRECORDED
     phase_since_ms: int = 0  # 0: since the answer
@@ -55,23 +66,28 @@ class RecordingState(SerializableDialogData):
     paused_ms: int = 0
     unrecorded_ms: int = 0
     counted_unrecorded_ms: int = 0  # what the statistics already have
+    needs_evidence: int = 0  # 0 in a record of release 1.2, whose phase `RECORDING` is taken as recorded
+    confirmed_ms: int = 0  # the time of the last evidence
+    unconfirmed_ms: int = 0  # of finished phases; it counts as unrecorded unless the recorder still responds
+
+    def phase_start_ms(self, call: DialogView) -> int:
+        """Return the time from which the current phase is in no account yet; 0 before the answer."""
+        return self.phase_since_ms or call.answered_ms
 
     def enter_phase(self, phase: int, call: DialogView, at_ms: int) -> None:
         """Add the time of the current phase to its account, and start another."""
-        since_ms = self.phase_since_ms or call.answered_ms
+        since_ms = self.phase_start_ms(call)
         duration_ms = max(at_ms - since_ms, 0) if since_ms else 0
-        self.paused_ms += duration_ms * (self.phase == RecordingPhase.PAUSED)
-        self.unrecorded_ms += duration_ms * (self.phase == RecordingPhase.UNRECORDED)
-        self.pause_count += phase == RecordingPhase.PAUSED != self.phase
-        self.phase, self.phase_since_ms = phase, max(at_ms, since_ms)
-
-    def total_unrecorded_ms(self, call: DialogView) -> int:
-        """Return the gaps of the finished phases, with the time in which a recorded call had no media relay."""
-        try:
-            without_relay_s = float(orjson.loads(call.media_stats or b"{}").get("seconds_without_relay", 0))
-        except (AttributeError, TypeError, ValueError):  # a cluster peer may have sent invalid data
-            without_relay_s = 0.0
-        return self.unrecorded_ms + (round(without_relay_s * 1_000) if self.recorders else 0)
+        if self.phase == RecordingPhase.PAUSED:
+            self.paused_ms += duration_ms
+        elif self.phase == RecordingPhase.UNRECORDED:
+            self.unrecorded_ms += duration_ms
+        elif self.phase == RecordingPhase.RECORDING and self.needs_evidence:
+            self.unconfirmed_ms += duration_ms
+        if phase == RecordingPhase.PAUSED and self.phase != RecordingPhase.PAUSED:
+            self.pause_count += 1
+        self.phase = phase
+        self.phase_since_ms = max(at_ms, since_ms)
 
 
 def load_recording(call: DialogView) -> RecordingState | None:
@@ -88,28 +104,49 @@ def put_recording(call: DialogView, state: RecordingState) -> bool:
     return call.put_optional_field(_FIELD, state.encode())
 
 
-def _summarize(record: bytes) -> dict[str, Any]:
-    call = DialogView(b"", record)
+def summarize_recording(call: DialogView, until_ms: int, awaited_ms: int = 0) -> dict[str, Any]:
+    """Return the accounts of a call's recording up to a time, as the CDR has them.
+
+    Time without evidence counts as unrecorded, unless it is at most `awaited_ms` and may still be confirmed.
+    """
     state = load_recording(call) or RecordingState()
-    state.enter_phase(RecordingPhase.IDLE, call, call.ended_ms)
-    return {
+    state.enter_phase(RecordingPhase.IDLE, call, until_ms)
+    unrecorded_ms = state.unrecorded_ms
+    if state.unconfirmed_ms > awaited_ms:
+        unrecorded_ms += state.unconfirmed_ms
+    if state.recorders and not state.needs_evidence:
+        unrecorded_ms += _read_ms_without_relay(call)
+    summary: dict[str, Any] = {
         "session_id": state.session_id.decode("ascii", "replace"),
         "recorders": state.recorders.decode("utf-8", "replace").splitlines(),
         "pauses": state.pause_count,
         "seconds_paused": state.paused_ms / 1_000,
-        "seconds_unrecorded": state.total_unrecorded_ms(call) / 1_000,
+        "seconds_unrecorded": unrecorded_ms / 1_000,
     }
+    if state.has_ended_call:
+        summary["ended_call"] = True
+    return summary
+
+
+def _read_ms_without_relay(call: DialogView) -> int:
+    try:
+        return round(float(orjson.loads(call.media_stats or b"{}").get("seconds_without_relay", 0)) * 1_000)
+    except (AttributeError, TypeError, ValueError):  # a cluster peer may have sent invalid data
+        return 0
 
 
 def format_recording_for_cdr(record: bytes) -> bytes:
     """Return the CDR's `siprec` for an encoded dialog record, as JSON."""
-    return orjson.dumps(_summarize(record))
+    call = DialogView(b"", record)
+    return orjson.dumps(summarize_recording(call, call.ended_ms))
 
 
 def format_recording_for_history(record: bytes) -> bytes:
     """Return a phrase about the recording of the call with this encoded dialog record."""
-    summary = _summarize(record)
+    call = DialogView(b"", record)
+    summary = summarize_recording(call, call.ended_ms, _MAX_AWAITED_CONFIRMATION_MS)
     parts = [f"recorded by {' and '.join(dict.fromkeys(summary['recorders']))}"] if summary["recorders"] else []
     parts += [f"recording paused for {summary['seconds_paused']:.1f} s"] if summary["pauses"] else []
     parts += [f"{summary['seconds_unrecorded']:.1f} s unrecorded"] if summary["seconds_unrecorded"] >= 0.05 else []
+    parts += ["ended because it could not be recorded"] if "ended_call" in summary else []
     return ", ".join(parts).encode()

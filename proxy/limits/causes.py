@@ -290,3 +290,8 @@ MEDIA_LOST: Final = _declare(
     "the media relay lost the call, and it could not be moved",
     "Search the log for `cannot move media`, which names the party that did not accept the re-INVITE.",
 )
+NOT_RECORDABLE: Final = _declare(
+    b"not_recordable",
+    "the call must be recorded, and no recorder or media relay is available",
+    "Check the recorders with `sipherd ctl gateway_list`, and the relays with `sipherd ctl rtpengine_show`.",
+)

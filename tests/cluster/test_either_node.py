@@ -164,6 +164,7 @@ FAILING_CASES = [
     ("stir_cache_clear",),
     ("rtpengine_move", "127.0.0.1:1"),
     ("cluster_hand_over",),
+    ("recording_start", "no-call", "recorders"),
     ("recording_pause", "no-call"),
     ("recording_resume", "no-call"),
 ]

@@ -140,8 +140,10 @@ def test_api_writes_need_full_access(node):
 
 def test_pause_of_a_recording_needs_full_access_and_a_recorded_call(node):
     path = "/api/v1/calls/no%40call/recording"
-    requests = [("support", "PUT", '{"paused": true}'), ("anna", "PUT", '{"paused": 1}'), ("anna", "GET", "")]
-    assert [node.request(account, method, path, body)[0] for account, method, body in requests] == [403, 422, 405]
+    requests = [("support", "PUT", '{"paused": true}'), ("anna", "PUT", '{"paused": 1}'), ("anna", "DELETE", "")]
+    requests += [("support", "POST", '{"recorders": "tapes"}'), ("anna", "POST", '{"recorders": 1}')]
+    statuses = [node.request(account, method, path, body)[0] for account, method, body in requests]
+    assert statuses == [403, 422, 405, 403, 422]
     assert node.request("anna", "PUT", path, '{"paused": true}')[0] != 200
     assert node.audit(operator="anna", action="recording_pause", dialog_id="no@call")
 

@@ -42,6 +42,7 @@ from workers.testing.tables import without_descriptor
 _MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
 _RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
 _MAX_TABLE_ENTRIES: Final = 1_000  # maximum entries per script table
+_PACKETS_PER_SECOND: Final = 50
 _SDP_CONNECTION_PATTERN: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
 # substitute for media relays defined in a database
 _DEFAULT_MEDIA_SETTINGS: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))
@@ -193,9 +194,17 @@ class _FakeMediaRelays:
 
 def _build_subscription_offer(command: dict[bytes, bytes]) -> bytes:
     """Return the SDP with which rtpengine offers one party's audio to a recorder."""
-    protocol, port = command[b"transport-protocol"], 30_000 + 2 * command[b"to-tag"][-1]
+    protocol, port = command[b"transport-protocol"], 30_000 + 2 * int(command[b"to-tag"].split()[1])
     crypto = b"a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:%040d\r\n" % port if b"SAVP" in protocol else b""
     return b"v=0\r\nc=IN IP4 0.0.0.0\r\nm=audio %d %b 8 0\r\n%b" % (port, protocol, crypto)
+
+
+def _build_subscription_counts(tag: bytes, packets: int) -> dict[str, BencodeValue]:
+    """Return the legs that rtpengine lists for a subscription that has sent the recorder all packets of its party."""
+    counts, endpoint = {"packets": packets}, {"address": "192.0.2.1", "port": 4_000}
+    stream = {"stats": counts, "stats_out": counts, "endpoint": endpoint}
+    medias: list[Any] = [{"type": "audio", "flags": ["send"], "streams": [stream]}]
+    return {tag.decode(): {"subscriptions": [{"tag": "party"}], "medias": medias}, "party": {"medias": medias}}
 
 
 def respond_as_media_relay(client: MediaRelayClient, relay_address: str, datagram: bytes) -> None:
@@ -208,4 +217,8 @@ def respond_as_media_relay(client: MediaRelayClient, relay_address: str, datagra
     response: dict[str, BencodeValue] = {"result": "ok"}
     if text:
         response["sdp"] = _SDP_CONNECTION_PATTERN.sub(connection_line, text)
+    if command[b"command"] == b"query" and b"from-tag" in command:
+        response["tags"] = _build_subscription_counts(
+            command[b"from-tag"], int(client.worker.now * _PACKETS_PER_SECOND)
+        )
     client.on_datagram(cookie + b" " + bencode_dumps(response))

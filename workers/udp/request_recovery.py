@@ -15,7 +15,7 @@ from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
-from proxy.features.recording.recordings import RecordingHooks
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
 from proxy.features.uac.resumption import resume_calls_soon
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
@@ -114,7 +114,7 @@ class RequestRecoveryAfterCrash:
         has_all_peers = self.cluster_state is None or self.cluster_state.peer_sync_state() == PEERS_IN_SYNC
         if not (is_planned and has_all_peers and self._is_synced()):
             self._take_over_requests()
-        elif RecordingHooks in self.proxy_core.worker.features:
+        elif MediaAnchor in self.proxy_core.worker.features:  # a command can start a recording under any policy
             self._resume_answered_calls(FLAG_RECORDED)  # their timers have ended with the previous worker
 
     def _has_busy_predecessor_exited(self) -> bool:

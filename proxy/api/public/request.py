@@ -59,7 +59,7 @@ from proxy.features.gateways.failover import relay_to as relay_to_gateways
 from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.features.pickup.call_pickup import pick_up
-from proxy.features.recording.operations import record_to
+from proxy.features.recording.operations import DEFAULT_MAX_GAP_S, RecordingOptions, record_to
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
@@ -655,26 +655,51 @@ class Request(RequestEditor):
         awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate, headers)
         return MissingAwaitDetector("transfer", awaitable)
 
-    def record_to(self, recorders: str, *, profile: str = "", headers: Mapping[str, str] | None = None) -> bool:
-        """Have a SIPREC recorder record this call from its answer on. The call also needs `anchor_media()`.
+    def record_to(
+        self,
+        recorders: str,
+        *,
+        profile: str = "",
+        headers: Mapping[str, str] | None = None,
+        network: str = "",
+        caller: str | Uri = "",
+        callee: str | Uri = "",
+        required: bool = False,
+        max_gap: float | None = None,
+    ) -> bool:
+        """Have a SIPREC recorder record this call, which also needs `anchor_media()`.
+
+        For an initial INVITE, the recording starts at the answer. For an in-dialog request, it starts now. A call has
+        one recording: a second `record_to()` replaces the first for an initial INVITE, and changes nothing later.
 
         Args:
             recorders: The name of a `[gateways.NAME]` section. One of its members records at a time.
             profile: "srtp" always encrypts the audio to the recorder, and "rtp" never. By default it is
                 encrypted if a party's is.
             headers: Further headers for the INVITE to the recorder.
+            network: The name of the relay's interface from which the recorder gets the audio.
+            caller: The caller in the metadata, as a URI or as "Name <URI>". It overrides the caller's Privacy.
+            callee: The callee in the metadata, in the same form.
+            required: Reject a new call with 503 if no recorder or relay is available, unless it is an emergency call.
+                Call `anchor_media()` first.
+            max_gap: End the call, unless it is an emergency call, once it has been unrecorded for this many seconds
+                in a row: 2 to 3,600, or 0 for never. The default is 10 with `required`, and otherwise 0.
 
         Returns:
-            False if no media relay is configured, or the request does not start a tracked call.
+            False if the call has been rejected, is not tracked, or no media relay is configured. For an in-dialog
+            request, also if the call is not anchored or has other recorders.
 
         Raises:
-            ValueError: There is no such gateway set, or the profile or a header is invalid.
+            ValueError: There is no such gateway set, or another argument is invalid.
 
         Example:
             request.anchor_media()
             request.record_to("recorders", headers={"X-Customer": "acme"})
         """
-        return record_to(self._request, recorders, profile, headers or {})
+        if max_gap is None:
+            max_gap = DEFAULT_MAX_GAP_S if required else 0
+        options = RecordingOptions(recorders, profile, network, str(caller), str(callee), max_gap)
+        return record_to(self._request, options, headers or {}, required)
 
     def park(self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = "") -> bool:
         """Answer this INVITE and park the caller. This needs `[dialog]`.

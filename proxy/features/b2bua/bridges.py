@@ -252,6 +252,9 @@ class BridgeManager(BridgedCalls, CallObserver):
         local_dialog = self.find_locally_answered_dialog(dialog)
         if local_dialog is not None and forwarding_state.message.method == "ACK":
             self.uas_for_call_parking.on_ack(forwarding_state.message, local_dialog)
+        if dialog.has_flag(FLAG_RECORDER_LEG) and forwarding_state.message.method == "ACK":
+            for observer in self.in_dialog_sender.observers:
+                observer.on_recorder_ack(dialog.sender(), forwarding_state.message, forwarding_state.source)
         return local_dialog is not None or dialog.has_flag(FLAG_RECORDER_LEG)
 
     def rewrite_ack_or_cancel_for_other_leg(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from functools import lru_cache
 from hashlib import blake2b
+from typing import Final
 
 from proxy.dialog.bridge import STEP_REQUESTING_SDP_OFFER
 from proxy.dialog.bridged import find_other_dialog_of_bridge
@@ -15,8 +18,12 @@ from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.move_state import MoveState, load_move
 from proxy.features.media.profiles import profile_of_sdp
-from proxy.features.recording.metadata import Participant, build_metadata_part
-from proxy.features.recording.sdp import list_keys
+from proxy.features.recording.metadata import build_metadata_part
+from proxy.features.recording.participants import describe_party
+from proxy.features.recording.sdp import find_address, list_keys, list_suites
+from proxy.sip.sdp import parse_sdp
+
+_AUDIO_LINE: Final = re.compile(rb"m=audio [1-9]")
 
 
 def digest(*parts: bytes) -> bytes:
@@ -104,9 +111,35 @@ class RecordedCall:
     @property
     def source_tags(self) -> list[bytes]:
         """The tags of both ends at the relay; empty unless both have an audio stream there."""
-        sdps = [self.session.sdp_from(end.tag) for end in self.ends]
-        has_audio = self.session.relay_name and all(b"m=audio " in sdp for sdp in sdps)
+        has_audio = self.session.relay_name and all(map(_AUDIO_LINE.search, self.source_sdps))
         return [self.session.tag_at_relay(end.tag) for end in self.ends] if has_audio else []
+
+    @property
+    def source_sdps(self) -> list[bytes]:
+        """The SDPs that the relay has from both ends."""
+        return [self.session.sdp_from(end.tag) for end in self.ends]
+
+    def list_unused_suites(self, end: Party) -> list[bytes]:
+        """Return the crypto suites that an end has offered, and that the relay's answer has not selected."""
+        selected = list_suites(self.session.exchanged_sdps(end.tag, end.other.tag)[0])
+        return [each for each in list_suites(self.session.sdp_from(end.tag)) if selected and each not in selected]
+
+    @property
+    def relay_address_by_network(self) -> dict[str, str]:
+        """The relay's address on each interface that `anchor_media(networks=...)` has named."""
+        sent = [self.session.sdp_by_tag.get(end.tag) for end in self.ends[::-1]]  # each end gets the other's SDP
+        networks = zip(self.session.relay_interface_names.split(), sent, strict=False)
+        return {name: find_address(party.rewritten_sdp) for name, party in networks if party is not None}
+
+    @property
+    def sending_ends(self) -> tuple[bool, ...]:
+        """For each end, whether the SDPs let it send audio. They do not while it is held."""
+        return _list_senders(*self.source_sdps)
+
+    @property
+    def is_emergency(self) -> bool:
+        """True if either of the calls is an emergency call."""
+        return any(call.emergency_mark for call in self.calls)
 
     def _list_sdps(self) -> list[bytes]:
         sessions = [self.session, *map(load_media_session, self.calls[1:])]
@@ -125,8 +158,18 @@ class RecordedCall:
 
     def build_metadata(self) -> bytes:
         """Return the body part that describes the call and its current parties."""
-        participants = map(_describe, self.parties)
-        return build_metadata_part(self.state.session_id, self.call.call_id, self.call.answered_ms, *participants)
+        participants = [describe_party(party, self.state.gateway_set) for party in self.parties]
+        start_ms = self.state.started_ms or self.call.answered_ms
+        return build_metadata_part(self.state.session_id, self.call.call_id, start_ms, *participants)
+
+
+@lru_cache(maxsize=4_096)  # each check of a call needs it
+def _list_senders(*sdps: bytes) -> tuple[bool, ...]:
+    streams = [[each for each in parse_sdp(sdp).streams if each.kind == "audio" and each.port] for sdp in sdps]
+    return tuple(
+        bool(own and other) and "send" in own[0].direction and "recv" in other[0].direction and bool(find_address(sdp))
+        for own, other, sdp in zip(streams, streams[::-1], sdps[::-1], strict=True)
+    )
 
 
 def _find_callee(call: Dialog, preferred_tag: bytes) -> Party | None:
@@ -138,11 +181,3 @@ def _find_callee(call: Dialog, preferred_tag: bytes) -> Party | None:
 def _rank(call: Dialog, state: RecordingState) -> tuple[bool, int, bytes]:
     """Return a value that is lower for the one of two bridged calls that records."""
     return not load_media_session(call).relay_name, state.requested_ms, call.key
-
-
-def _describe(party: Party) -> Participant:
-    call, state = party.dialog, load_recording(party.dialog) or RecordingState()
-    uri, name = party.uri, state.caller_name if party.is_caller else state.callee_name
-    if not party.is_caller and party.account:  # the call was forwarded or picked up
-        uri, name = b"sip:" + party.account, b""
-    return Participant(call.key + party.tag, uri, name, call.answered_ms)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
+from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.gateway_legs import is_party_at
 from proxy.features.recording import sdp
 from proxy.features.recording.recorder import FEATURE_TAG, RecorderSession
 from proxy.features.uac.change import LegState
 from proxy.features.uac.leg import Legs
+from proxy.sip.address import Address
+from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 
 
@@ -30,11 +34,12 @@ async def respond_to_recorder(request: ProxyRequest) -> None:
         return
     body = session.own_sdp if request.method == "INVITE" else b""
     if offer:
-        session.recorder_sdp, body = offer, sdp.with_agreed_suites(session.own_sdp, offer, is_answer=True)
-        body = body if sdp.is_receiving(offer) else sdp.as_inactive(body)
+        session.recorder_sdp = offer
+        body = sdp.build_answer(session.own_sdp, offer)
     if b"requestsnapshot" in message.body:
         session.agreed_digest = b""
     session.version += 1
+    session.solicited_cseq = message.cseq if body and not offer else 0
     if not request.ensure_transaction():
         return
     if not session.store(dialog):
@@ -45,3 +50,22 @@ async def respond_to_recorder(request: ProxyRequest) -> None:
         headers += b"Content-Type: application/sdp\r\n"
         body = leg.continue_session("INVITE", sdp.with_version(body, session.version))
     request.reply(200, headers=headers, body=body)
+
+
+def accept_answer_in_ack(worker: WorkerContext, recorder: Party, ack: Message, source: Address) -> None:
+    """Store the recorder's answer to the offer that it has asked for with a re-INVITE without SDP.
+
+    An ACK cannot be rejected, so the step makes the offer again if the answer is unusable.
+    """
+    dialog, session = recorder.dialog, RecorderSession.load(recorder.dialog)
+    answer = sdp.with_both_streams(extract_sdp(ack))
+    if not answer or not dialog.is_live or recorder.is_caller or ack.cseq != session.solicited_cseq:
+        return
+    if not is_party_at(worker, recorder, source):
+        return
+    if sdp.is_acceptable(answer, session.own_sdp):
+        session.recorder_sdp = answer
+    else:
+        session.agreed_digest = b""
+    session.solicited_cseq = 0
+    session.store(dialog)

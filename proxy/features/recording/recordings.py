@@ -16,15 +16,18 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_RECORDED, FLAG_RECORDER_LEG
 from proxy.dialog.recording import load_recording
 from proxy.dialog.states import EndReason
+from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.recording.messages import STEP_DUE_IPC_TYPE, decode_step_request, encode_step_request
 from proxy.features.recording.recorded_call import list_conversation
-from proxy.features.recording.recorder_requests import respond_to_recorder
+from proxy.features.recording.recorder_requests import accept_answer_in_ack, respond_to_recorder
 from proxy.features.recording.step import NEVER, RecordingStep
 from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.features.uac.hooks import CallObserver, CallObservers
 from proxy.features.uac.leg import Legs
+from proxy.sip.address import Address
+from proxy.sip.message import Message
 
 # Each duration gets a timer queue that the event loop scans for ever, so a step may be repeated before it is due.
 _DELAYS_MS: Final = (4_000, 1_000, 100, 0)
@@ -139,13 +142,19 @@ class Recordings(CallObserver):
                 if hand_over is None or not hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", message):
                     self.schedule(each.key)
 
-    on_call_taken_over = on_media_changing
+    on_call_taken_over = on_media_moved = on_media_changing
 
-    def on_media_moved(self, call: Dialog) -> None:
-        """Note the start of the gap, because the step may have to wait for other calls' moves."""
-        self.on_media_changing(call)
-        if (runner := self.runners.get(call.key)) is not None:
-            runner.step.moved_at_ms = self.worker.wall_ms
+    def on_bye_status(self, party: Party, status: int) -> None:
+        """Pass on a recorder's confirmation of the end of its session."""
+        bridge = party.dialog.bridge if party.dialog.has_flag(FLAG_RECORDER_LEG) and 200 <= status < 300 else None
+        if bridge is not None and (runner := self.runners.get(bridge.transfer_dialog_key)) is not None:
+            runner.step.recorder.on_bye_accepted(party.dialog.key)
+
+    def on_recorder_ack(self, sender: Party, ack: Message, source: Address) -> None:
+        """Take the step after a recorder's SDP answer in an ACK."""
+        if (bridge := sender.dialog.bridge) is not None:
+            accept_answer_in_ack(self.worker, sender, ack, source)
+            self.schedule(bridge.transfer_dialog_key)
 
     def on_call_ended(self, call: Dialog, reason: EndReason) -> None:
         """Close the accounts of a call's recording, unless that has been done."""

@@ -5,42 +5,64 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording, put_recording
+from proxy.dialog.states import EndReason
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.relays import NgResponse
 from proxy.features.recording import sdp
+from proxy.features.recording.accounts import Accounts
+from proxy.features.recording.audio_check import AudioCheck, Verdict
+from proxy.features.recording.network import find_family, select_network
 from proxy.features.recording.recorded_call import RecordedCall, digest, update_recording
-from proxy.features.recording.recorder import Recorder
-from proxy.features.recording.subscriptions import Subscriptions
+from proxy.features.recording.recorder import Recorder, RecorderSession
+from proxy.features.recording.recorder_check import CHECK_INTERVAL_MS, CHECK_TOLERANCE_MS
+from proxy.features.recording.subscriptions import StreamRequest, Subscriptions
 from proxy.features.uac.leg import Legs
-from proxy.limits.counters import MS_UNRECORDED, RECORDING_PAUSES
+from proxy.limits.counters import UNRECORDED_CALLS_ENDED
 
 NEVER: Final = -1
 _CHANGE_POLL_MS: Final = 100  # the end of a change that another worker makes is not reported
 _RETRY_MS: Final = 1_000
 _MAX_RELAY_RETRY_MS: Final = 30_000
-_INCOMPLETE: Final = b"-"  # as `subscribed_digest`: audio may flow, but the subscriptions must be made again
+# Between replacements of subscriptions that do not work. Each takes four of the relay's ports until the call ends.
+_REPAIR_DELAYS_MS: Final = (2_000, 4_000, 8_000, 16_000, 30_000, 300_000)
+_MAX_PENDING_RELAY_COMMANDS: Final = 32  # the responses to a larger burst of queries overflow the socket
+_LAST_CONFIRMATION_TIMEOUT_MS: Final = 2_000
+_INCOMPLETE: Final = (
+    b"-"  # as `subscribed_digest`: audio may flow, but the relay has not confirmed the recorder's answer
+)
 
 
-class _RelayOffers(NamedTuple):
-    media_digest: bytes  # of the call's session when the relay made them
-    sdps: list[bytes]  # empty if the relay has failed
-    retry_at_ms: int = 0
+class _Continuation(NamedTuple):
+    """Passes the result of an operation that no coroutine awaits to a function."""
+
+    on_result: Callable[[Any], None]
+
+    def resume(self, operation: AsyncOperation) -> None:
+        self.on_result(operation.result)
 
 
 class RecordingStep:
     """One worker's work on the recording of the call under `key`. All that another worker needs is in the record."""
 
     def __init__(self, legs: Legs, key: bytes, on_change: Callable[[], None]) -> None:
-        self._legs, self._worker, self._key = legs, legs.worker, key
-        self._recorder = Recorder(legs, key, on_change)
-        self._offers: _RelayOffers | None = None
+        self._legs, self._worker, self._key, self._on_change = legs, legs.worker, key, on_change
+        self._accounts = Accounts(legs, key)
+        self.recorder = Recorder(legs, key, self._accounts, on_change)
+        self._audio_check: AudioCheck | None = None
+        self._next_check_ms = 0
+        self._offer = b""  # for a recorder, from subscriptions that have no answer yet
         self._settled_inputs: list[object] | None = None  # of the last step that left nothing to do
         self._relay_failures = 0
+        self._relay_retry = (0, (b"", b""))  # the time, and the session to which it applies
+        self._must_replace_subscriptions = False
+        self._repair_count = 0  # since the subscriptions last worked
+        self._next_repair_ms = 0
         self._has_warned = False
-        self.moved_at_ms = 0  # when the parties left the subscribed session, if no step has seen that yet
 
     def _load(self) -> RecordedCall | None:
         call = self._legs.client.load_owned_dialog(self._key)
@@ -52,29 +74,35 @@ class RecordingStep:
         if (recorded := self._load()) is None:
             return NEVER
         if not recorded.call.is_live:
-            self._finish(recorded.call, recorded.state)
-            return NEVER
+            return self._finish(recorded.call, recorded.state)
         if not recorded.call.answered_ms:
             return _RETRY_MS
-        delay_ms = self._recorder.check(recorded.call, recorded.state)
+        has_failed = self.recorder.give_up_if_failed(recorded.call, recorded.state)
+        if not has_failed and self._worker.wall_ms >= self._next_check_ms - CHECK_TOLERANCE_MS:
+            self._check(recorded)
         inputs = self._list_inputs(recorded)
-        if inputs != self._settled_inputs or recorded.is_changing:
+        if has_failed or inputs != self._settled_inputs or recorded.is_changing:
             self._share_with_bridged_call(recorded)
             is_done = await self._synchronize()
-            is_settled = is_done and recorded.state.phase != RecordingPhase.UNRECORDED
+            is_settled = is_done and not has_failed and recorded.state.phase != RecordingPhase.UNRECORDED
             self._settled_inputs = inputs if is_settled else None
-            delay_ms = delay_ms if is_done else min(delay_ms, _RETRY_MS)
-        if recorded.is_changing:
-            return min(delay_ms, _CHANGE_POLL_MS)
-        return min(delay_ms, _RETRY_MS) if recorded.session.previous_relay else delay_ms  # a move may be abandoned
+        delay_ms = max(self._next_check_ms - self._worker.wall_ms, 0)
+        return min(delay_ms, _CHANGE_POLL_MS) if recorded.is_changing else delay_ms
 
     def _list_inputs(self, recorded: RecordedCall) -> list[object]:
-        calls = [(x.version, x.media_relay_state, x.transfer_state, load_recording(x)) for x in recorded.calls]
-        return [*calls, self._recorder.load_session(recorded.state)]
+        """Return all that `_synchronize` depends on. That does not include the time of the last evidence."""
+        states = [
+            replace(x, phase_since_ms=0, confirmed_ms=0) for x in filter(None, map(load_recording, recorded.calls))
+        ]
+        calls = [(x.media_relay_state, x.media_move, x.transfer_state, x.bridge_state) for x in recorded.calls]
+        parties = [party.reference for party in recorded.parties]
+        return [states, calls, parties, self.recorder.load_session(recorded.state), self._must_replace_subscriptions]
 
     async def _synchronize(self) -> bool:
         """End the subscriptions that must not stay, and make those that are missing. Return False after a failure."""
-        recorded, moved_at_ms, self.moved_at_ms = self._load(), self.moved_at_ms, 0
+        recorded = self._load()
+        if recorded is not None and recorded.call.is_live:
+            self._enter_wanted_phase(recorded)
         if recorded is not None and self._must_unsubscribe(recorded):
             if not await self._unsubscribe(recorded):
                 return False
@@ -82,134 +110,241 @@ class RecordingStep:
         if recorded is None or not recorded.call.is_live:
             return True
         call, state = recorded.call, recorded.state
+        if not self._enter_wanted_phase(recorded):
+            return False
         if recorded.is_idle:
-            self._recorder.hang_up(call, state)
-            return self._enter_phase(call, RecordingPhase.IDLE)
+            self.recorder.hang_up(call, state)
+            return True
         if recorded.is_paused:
-            if (session := self._recorder.load_session(state)) is not None:
-                self._recorder.agree_on(call, state, sdp.as_inactive(session.own_sdp), recorded.build_metadata())
-            return self._enter_phase(call, RecordingPhase.PAUSED)
-        if state.phase != RecordingPhase.RECORDING or not state.source_tags:
-            self._enter_phase(call, RecordingPhase.UNRECORDED, moved_at_ms)
+            if (session := self.recorder.load_session(state)) is not None:
+                self.recorder.agree_on(call, state, sdp.as_inactive(session.own_sdp), recorded.build_metadata())
+            return True
         if not recorded.session.relay_name and not self._has_warned:
             self._has_warned = True
             self._worker.log.warning("cannot record a call without anchor_media()", call_id=call.call_id)
-        is_exchange_pending = state.subscribed_digest and not recorded.session.answerer_tag
+        is_exchange_pending = not recorded.session.answerer_tag
         return recorded.is_moving or is_exchange_pending or not recorded.source_tags or await self._subscribe(recorded)
+
+    def _enter_wanted_phase(self, recorded: RecordedCall) -> bool:
+        """Book a pause, its end, or the lack of subscriptions. Return False if the write has failed."""
+        if recorded.is_idle:
+            return self._accounts.enter(RecordingPhase.IDLE)
+        if recorded.is_paused:
+            return self._accounts.enter(RecordingPhase.PAUSED)
+        is_recording = recorded.state.phase == RecordingPhase.RECORDING and recorded.state.source_tags
+        return bool(is_recording) or self._accounts.enter(RecordingPhase.UNRECORDED)
+
+    # -- the evidence -----------------------------------------------------------------------------
+
+    def _check(self, recorded: RecordedCall) -> None:
+        """Ask the relay and the recorder for evidence, count a gap, and end a call whose gap is too long."""
+        state, now_ms = recorded.state, self._worker.wall_ms
+        media = self._worker.features.get(MediaAnchor)
+        is_busy = media is not None and len(media.relay_client.pending_commands) > _MAX_PENDING_RELAY_COMMANDS
+        self._next_check_ms = self._next_check_ms or now_ms
+        if is_busy and now_ms < self._next_check_ms + CHECK_INTERVAL_MS:
+            return
+        self._next_check_ms = now_ms + CHECK_INTERVAL_MS
+        if state.phase == RecordingPhase.UNRECORDED:
+            self._accounts.on_gap_continuing()
+            self._end_call_if_lost(recorded)
+        self.recorder.ping(state)
+        if state.subscribed_digest and state.phase in (RecordingPhase.RECORDING, RecordingPhase.UNRECORDED):
+            self._check_audio(state)
+
+    def _check_audio(self, state: RecordingState) -> None:
+        """Query the relay. The step does not wait for that, because a pause must not."""
+        subscriptions, now_ms = self._subscriptions(state), self._worker.wall_ms
+        if self._audio_check is None or self._audio_check.tags != subscriptions.tags:
+            self._audio_check = AudioCheck(subscriptions.tags, is_new=False)
+        if self._worker.features[MediaAnchor].relay_client.liveness.is_silent(subscriptions.relay_name):
+            self._accounts.on_verdict(Verdict.UNKNOWN, now_ms)
+            return
+        operation = subscriptions.query()
+        operation.waiter = _Continuation(partial(self._on_packet_counts, self._audio_check, now_ms))
+        if operation.is_done:
+            operation.waiter.resume(operation)
+
+    def _on_packet_counts(self, check: AudioCheck, asked_at_ms: int, responses: list[NgResponse | None]) -> None:
+        recorded = self._load() if check is self._audio_check else None
+        if recorded is None or not recorded.call.is_live or not recorded.ends:
+            return
+        state = recorded.state
+        has_moved = recorded.relay_session != (state.relay_name, state.relay_call_id)
+        verdict = check.judge(responses, recorded.sending_ends, state.unsent_streams, has_moved)
+        self._accounts.on_verdict(verdict, asked_at_ms)
+        if verdict is Verdict.SENT:
+            self._repair_count = 0
+        is_broken = verdict is Verdict.BROKEN and not has_moved and not recorded.is_changing
+        if is_broken and asked_at_ms >= self._next_repair_ms:
+            self._next_repair_ms = asked_at_ms + _REPAIR_DELAYS_MS[min(self._repair_count, len(_REPAIR_DELAYS_MS) - 1)]
+            self._repair_count += 1
+            self._worker.log.warning("media relay does not send to the recorder", call_id=recorded.call.call_id)
+            self._must_replace_subscriptions = True
+            self._on_change()
+
+    def _end_call_if_lost(self, recorded: RecordedCall) -> None:
+        """End a call that must be recorded, and has not been for too long."""
+        state, lost_since_ms = recorded.state, self._accounts.lost_since_ms
+        if not state.max_gap_ms or not lost_since_ms or self._worker.wall_ms - lost_since_ms < state.max_gap_ms:
+            return
+        # The target of a pending transfer may be an emergency service.
+        if recorded.is_emergency or recorded.is_paused or any(call.transfer_state for call in recorded.calls):
+            return
+        if update_recording(recorded.call, _mark_as_ending_call):
+            self._worker.counters.add(UNRECORDED_CALLS_ENDED, 1)
+            self._worker.log.warning("ending a call that cannot be recorded", call_id=recorded.call.call_id)
+            self._legs.client.end_call(recorded.call, EndReason.MI_TERMINATION)
 
     # -- the relay --------------------------------------------------------------------------------
 
     def _must_unsubscribe(self, recorded: RecordedCall) -> bool:
-        state, session = recorded.state, self._recorder.load_session(recorded.state)
+        state, session = recorded.state, self.recorder.load_session(recorded.state)
         if not state.source_tags:
             return False
-        has_lost_recorder = session is None or not sdp.is_receiving(session.recorder_sdp)
-        if recorded.is_paused or recorded.is_idle or (state.subscribed_digest and has_lost_recorder):
+        if recorded.is_paused or recorded.is_idle or self._must_replace_subscriptions:
+            return True
+        has_same_receiver = (
+            session is not None and sdp.list_unsent_streams(session.recorder_sdp) == state.unsent_streams
+        )
+        if state.subscribed_digest and not has_same_receiver:
             return True
         is_same_session = recorded.relay_session == (state.relay_name, state.relay_call_id)
         return not recorded.is_moving and not (
             is_same_session and state.source_tags.split(b"\n") == recorded.source_tags
         )
 
-    def _subscriptions(self, relay_name: bytes, call_id: bytes) -> Subscriptions:
-        return Subscriptions(self._worker.features[MediaAnchor].relay_client, relay_name, call_id)
+    def _subscriptions(self, state: RecordingState) -> Subscriptions:
+        return Subscriptions(self._worker.features[MediaAnchor].relay_client, state)
 
     async def _unsubscribe(self, recorded: RecordedCall) -> bool:
-        state, self._offers = recorded.state, None
-        subscriptions = self._subscriptions(state.relay_name, state.relay_call_id)
+        state, self._offer = recorded.state, b""
+        subscriptions = self._subscriptions(state)
         if not recorded.is_moving and recorded.relay_session != (state.relay_name, state.relay_call_id):
-            subscriptions.end_without_waiting()  # both parties have left that session, and its relay may be gone
-        elif not await subscriptions.end():
-            return False
+            self._accounts.interrupt()  # both parties have left that session, and its relay may be gone
+            subscriptions.end_without_waiting()
+        else:
+            self._audio_check = None  # a pending query may find the subscriptions gone
+            if not await subscriptions.end():
+                return False
+        self._audio_check = None
+        self._must_replace_subscriptions = False
 
         def forget(stored: RecordingState) -> None:
             stored.source_tags = stored.subscribed_digest = b""
 
         return update_recording(recorded.call, forget)
 
+    def _plan_streams(self, recorded: RecordedCall, session: RecorderSession | None) -> list[StreamRequest]:
+        """Return what the subscriptions must be like to reach the current recorder, or else the next one."""
+        state = recorded.state
+        host = self.recorder.find_host(state, session)
+        network = state.network.decode() or select_network(host, recorded.relay_address_by_network)
+        family = find_family(host) or "IP4"
+        suites = sdp.list_agreed_suites(session.own_sdp if session else b"")
+        is_encrypted = state.profile == b"srtp" or (not state.profile and recorded.is_encrypted)
+        return [
+            StreamRequest(tag, recorded.list_unused_suites(end), network, family, suite if is_encrypted else b"")
+            for tag, end, suite in zip(recorded.source_tags, recorded.ends, suites, strict=True)
+        ]
+
     async def _subscribe(self, recorded: RecordedCall) -> bool:
         """Offer the relay's streams to a recorder. Once that has answered, have the relay send them."""
-        call, state, session = recorded.call, recorded.state, self._recorder.load_session(recorded.state)
-        is_encrypted = state.profile == b"srtp" or (not state.profile and recorded.is_encrypted)
-        recorder_sdp, metadata = session.recorder_sdp if session else b"", recorded.build_metadata()
-        media_digest = digest(call.media_relay_state, b"%d" % is_encrypted)
-        subscribed_digest = digest(media_digest, metadata, recorder_sdp)
-        if session and session.agreed_digest and state.subscribed_digest == subscribed_digest:
+        call, state, session = recorded.call, recorded.state, self.recorder.load_session(recorded.state)
+        if session is None and not self.recorder.may_invite(state):
             return True
-        is_receiving = session is not None and sdp.is_receiving(recorder_sdp)
+        streams, metadata = self._plan_streams(recorded, session), recorded.build_metadata()
+        plan_digest = digest(*(f"{each.network} {each.family} ".encode() + each.suite for each in streams))
+        if state.subscribed_digest and state.plan_digest != plan_digest:
+            self._must_replace_subscriptions = True
+            return await self._synchronize()
+        is_receiving = session is not None and sdp.is_receiving(session.recorder_sdp)
         if session and not is_receiving and not sdp.is_inactive(session.own_sdp):
             return True  # the recorder has paused by itself
-        if self._offers is None or self._offers.media_digest != media_digest or self._is_relay_retry_due(self._offers):
-            await self._request_offers(recorded, media_digest, is_encrypted)
-            if self._offers and self._offers.sdps and state.recorders and not is_receiving:
-                # A renewed subscription sends to its former address at once, which may by now be another call's.
-                await self._subscriptions(*recorded.relay_session).answer([*map(sdp.as_null_answer, self._offers.sdps)])
-            return await self._synchronize() if self._offers is not None else False  # the call may have changed
-        first_codec = sdp.find_first_codec(
-            session.own_sdp if session else recorded.session.sdp_from(recorded.ends[1].tag)
-        )
-        offer = self._offers.sdps and sdp.build_offer(self._offers.sdps, first_codec, recorded.secret_keys)
-        if not offer:
-            return False
-        if not self._recorder.agree_on(call, state, offer, metadata) or not is_receiving:
+        offer = session.own_sdp if session and state.subscribed_digest else self._offer
+        if not offer or state.plan_digest != plan_digest:
+            # The call may change while the relay responds.
+            return await self._request_offer(recorded, session, streams, plan_digest) and await self._synchronize()
+        if not self.recorder.agree_on(call, state, offer, metadata) or session is None or not is_receiving:
             return True
-        subscriptions = self._subscriptions(*recorded.relay_session)
-        if not update_recording(call, partial(_mark_as_subscribed, _INCOMPLETE)):
+        complete = digest(call.media_relay_state, session.recorder_sdp)
+        return state.subscribed_digest == complete or await self._start_audio(recorded, session, complete)
+
+    async def _start_audio(self, recorded: RecordedCall, session: RecorderSession, complete: bytes) -> bool:
+        """Give the relay the recorder's answer, and store the digest `complete` once it has accepted that."""
+        call, state, offer, answer = recorded.call, recorded.state, session.own_sdp, session.recorder_sdp
+        subscriptions, unsent_streams = self._subscriptions(state), sdp.list_unsent_streams(answer)
+        if not self._may_ask_relay(recorded):
             return False
-        if not await subscriptions.answer(sdp.split_answer(recorder_sdp, offer, self._offers.sdps)):
-            self._note_relay_failure(call, media_digest)
+        if not update_recording(call, partial(_mark_as_subscribed, _INCOMPLETE, unsent_streams)):
+            return False
+        is_accepted: bool | None = False
+        if find_family(sdp.find_address(answer)) == find_family(sdp.find_address(offer)):
+            is_accepted = await subscriptions.answer(sdp.split_answer(answer, offer, recorded.source_sdps))
+        if is_accepted is None:
+            self._note_relay_failure(recorded)
+            return False
+        if not is_accepted:
+            self.recorder.give_up(call, state, session.name, "the media relay cannot send to its address")
+            self._on_change()
             return False
         self._relay_failures = 0
-        is_stored = update_recording(call, partial(_mark_as_subscribed, subscribed_digest))
-        return is_stored and self._enter_phase(call, RecordingPhase.RECORDING)
+        is_new = self._audio_check is None and state.phase != RecordingPhase.RECORDING
+        if not update_recording(call, partial(_mark_as_subscribed, complete, unsent_streams)):
+            return False
+        if is_new and (current := self._load()) is not None and current.call.is_live:
+            if unsent_streams:
+                event = "recorder takes only one of the two streams"
+                self._worker.log.warning(event, recorder=session.name, call_id=call.call_id)
+            self._accounts.on_subscribed()
+            self._audio_check = AudioCheck(subscriptions.tags, is_new=True)
+            self._next_check_ms = self._worker.wall_ms + CHECK_INTERVAL_MS
+            self._check_audio(state)
+        return True
 
-    def _is_relay_retry_due(self, offers: _RelayOffers) -> bool:
-        return not offers.sdps and self._worker.wall_ms >= offers.retry_at_ms
+    async def _request_offer(
+        self, recorded: RecordedCall, session: RecorderSession | None, streams: list[StreamRequest], plan_digest: bytes
+    ) -> bool:
+        """Make subscriptions, or remake those that have no answer yet. Return False unless they yield an offer."""
 
-    async def _request_offers(self, recorded: RecordedCall, media_digest: bytes, is_encrypted: bool) -> None:
         def assign(stored: RecordingState) -> bool:
+            if stored.relay_name and not stored.source_tags:
+                # The time is in the tags, because a counter would start again if an older version dropped it.
+                stored.subscription_id = max(self._worker.wall_ms, stored.subscription_id + 1)
             stored.relay_name, stored.relay_call_id = recorded.relay_session
             stored.source_tags = b"\n".join(recorded.source_tags)
-            stored.subscribed_digest = stored.subscribed_digest and _INCOMPLETE
-            stored.profile = b"srtp" if is_encrypted else stored.profile
+            stored.plan_digest = plan_digest
+            stored.profile = b"srtp" if streams[0].suite else stored.profile
             return not stored.wants_pause  # it has been confirmed, because there was no subscription
 
-        self._offers = None
-        if update_recording(recorded.call, assign):
-            sdps = await self._subscriptions(*recorded.relay_session).request(recorded.source_tags, is_encrypted)
-            self._offers = _RelayOffers(media_digest, sdps or [])
-            if sdps is None:
-                self._note_relay_failure(recorded.call, media_digest)
+        self._offer = b""
+        if not self._may_ask_relay(recorded) or not update_recording(recorded.call, assign):
+            return False
+        offers = await self._subscriptions(load_recording(recorded.call) or recorded.state).request(streams)
+        first_codec = sdp.find_first_codec(session.own_sdp if session else recorded.source_sdps[1])
+        self._offer = sdp.build_offer(offers, first_codec, recorded.secret_keys) if offers else b""
+        if not self._offer:
+            self._note_relay_failure(recorded)
+        return bool(self._offer)
 
-    def _note_relay_failure(self, call: Dialog, media_digest: bytes) -> None:
-        delay_ms = min(_RETRY_MS << min(self._relay_failures, 5), _MAX_RELAY_RETRY_MS)
-        self._offers = _RelayOffers(media_digest, [], self._worker.wall_ms + delay_ms)
-        self._relay_failures += 1
-        self._enter_phase(call, RecordingPhase.UNRECORDED)
+    def _may_ask_relay(self, recorded: RecordedCall) -> bool:
+        retry_at_ms, failed_session = self._relay_retry
+        return self._worker.wall_ms >= retry_at_ms or recorded.relay_session != failed_session
+
+    def _note_relay_failure(self, recorded: RecordedCall) -> None:
+        """Plan the next attempt. Whether running subscriptions have stopped is for their packet counts to show."""
+        is_silent = self._worker.features[MediaAnchor].relay_client.liveness.is_silent(recorded.session.relay_name)
+        delay_ms = _RETRY_MS if is_silent else min(_RETRY_MS << min(self._relay_failures, 5), _MAX_RELAY_RETRY_MS)
+        self._relay_retry = self._worker.wall_ms + delay_ms - CHECK_TOLERANCE_MS, recorded.relay_session
+        self._relay_failures += not is_silent
 
     # -- the record -------------------------------------------------------------------------------
-
-    def _enter_phase(self, call: Dialog, phase: RecordingPhase, at_ms: int = 0) -> bool:
-        """Store a change of the phase, and count what the former one has cost. Return False if the write has failed."""
-        call.reload()
-        before = load_recording(call)
-        if before is None or before.phase == phase:
-            return True
-
-        def assign(state: RecordingState) -> None:
-            state.enter_phase(phase, call, at_ms or call.ended_ms or self._worker.wall_ms)
-            state.counted_unrecorded_ms = state.total_unrecorded_ms(call)
-
-        if not update_recording(call, assign) or (after := load_recording(call)) is None:
-            return False
-        self._worker.counters.add(RECORDING_PAUSES, after.pause_count - before.pause_count)
-        self._worker.counters.add(MS_UNRECORDED, max(after.counted_unrecorded_ms - before.counted_unrecorded_ms, 0))
-        return True
 
     def _share_with_bridged_call(self, recorded: RecordedCall) -> None:
         """Give the bridged call what it needs to continue the recording, in case the next transfer ends this call."""
         own = recorded.state
         inherited = RecordingState(own.gateway_set, own.profile, own.headers, session_id=own.session_id)
+        inherited.network, inherited.max_gap_ms, inherited.needs_evidence = own.network, own.max_gap_ms, 1
         inherited.requested_ms = inherited.phase_since_ms = max(self._worker.wall_ms, own.requested_ms + 1)
         inherited.phase, is_leading = RecordingPhase.IDLE, not recorded.is_idle or not recorded.session.relay_name
 
@@ -227,12 +362,31 @@ class RecordingStep:
                 for observer in self._legs.client.observers:
                     observer.on_media_changing(partner)
 
-    def _finish(self, call: Dialog, state: RecordingState) -> None:
+    def _finish(self, call: Dialog, state: RecordingState) -> int:
+        """End the recording of a call that has ended. Return the ms until the next step, or `NEVER`."""
         if state.source_tags and state.phase != RecordingPhase.IDLE:
-            self._subscriptions(state.relay_name, state.relay_call_id).end_without_waiting()
-        self._recorder.hang_up(call, state)
-        self._enter_phase(call, RecordingPhase.IDLE)
+            self._subscriptions(state).end_without_waiting()
+        self._accounts.enter(RecordingPhase.IDLE, call.ended_ms)
+        self.recorder.hang_up(call, state)
+        call.reload()
+        if not (load_recording(call) or state).unconfirmed_ms:
+            return NEVER
+        if self._worker.wall_ms < call.ended_ms + _LAST_CONFIRMATION_TIMEOUT_MS:
+            return _RETRY_MS  # the recorder's response to the BYE confirms the last second
+        self._accounts.on_silence()
+        return NEVER
 
 
-def _mark_as_subscribed(subscribed_digest: bytes, state: RecordingState) -> None:
+def is_subscribed(state: RecordingState) -> bool:
+    """Return True if the relay has confirmed both subscriptions of a recording."""
+    return state.subscribed_digest not in (b"", _INCOMPLETE)
+
+
+def _mark_as_subscribed(subscribed_digest: bytes, unsent_streams: bytes, state: RecordingState) -> None:
     state.subscribed_digest = subscribed_digest
+    state.unsent_streams = unsent_streams
+
+
+def _mark_as_ending_call(state: RecordingState) -> bool:
+    was_marked, state.has_ended_call = state.has_ended_call, 1
+    return not was_marked

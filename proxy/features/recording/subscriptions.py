@@ -1,49 +1,107 @@
-"""rtpengine's commands that copy each party's audio to a recorder."""
+"""rtpengine's commands that copy each party's audio to a recorder.
+
+A subscription that has sent audio is never requested again. rtpengine would restart the SRTP rollover counter under the
+same key, and from version 13.5 on it would add a second stream after a pause. So each new subscription has a new tag,
+and with that new ports and a new key.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.core.async_operations import AsyncOperation
+from proxy.dialog.recording import RecordingState
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.quality import SUBSCRIPTION_TAG_PREFIX
 from proxy.features.media.relays import MediaRelayClient, NgResponse, is_unknown_session
+from proxy.features.recording import sdp
+from proxy.features.recording.network import find_family
 
 _Command = dict[str, BencodeValue]
-# The tags are reused, because rtpengine before 14.1 frees a subscription's ports only with the session.
-_TAGS: Final = (SUBSCRIPTION_TAG_PREFIX + b"1", SUBSCRIPTION_TAG_PREFIX + b"2")
-_REQUEST_OPTIONS: Final[_Command] = {
-    "ICE": "remove",
-    "DTLS": "off",
-    "rtcp-mux": ["demux"],
-    "codec": {"strip": ["all"], "transcode": ["PCMA", "PCMU"]},
-}
-_PLAIN: Final[_Command] = {"transport-protocol": "RTP/AVP", "SDES": ["off"]}
-_ENCRYPTED: Final[_Command] = {"transport-protocol": "RTP/SAVP", "SDES": ["pad"]}
+STREAM_INDEXES: Final = (0, 1)
+_TRANSPORT_OPTIONS: Final[_Command] = {"ICE": "remove", "DTLS": "off", "rtcp-mux": ["demux"]}
+_CODEC_OPTIONS: Final[_Command] = {"codec": {"strip": ["all"], "transcode": ["PCMA", "PCMU"]}}
 # Without `asymmetric`, any socket that sends a packet to the subscription's port would get the audio.
 _ANSWER_FLAGS: Final = ["allow-transcoding", "asymmetric"]
 
 
-class Subscriptions(NamedTuple):
-    """The two subscriptions in one session of a media relay."""
+class StreamRequest(NamedTuple):
+    """What the subscription to one party is to be like."""
 
-    client: MediaRelayClient
-    relay_name: bytes
-    call_id: bytes
+    source_tag: bytes
+    unused_suites: list[bytes]  # the crypto suites that the party has offered in vain
+    network: str  # the relay's interface; empty for its default
+    family: str  # "IP4" or "IP6"
+    suite: bytes  # the crypto suite towards the recorder; empty for plain RTP
 
-    async def request(self, source_tags: Sequence[bytes], is_encrypted: bool) -> list[bytes] | None:
-        """Subscribe to the parties with these tags, and return the relay's offers; None if it has made none."""
-        options = _REQUEST_OPTIONS | (_ENCRYPTED if is_encrypted else _PLAIN)
-        responses = await self._send("subscribe request", [options | {"from-tag": tag} for tag in source_tags])
-        offers = [each[b"sdp"] for each in responses if each and each.get(b"sdp")]
-        return offers if len(offers) == len(_TAGS) else None
 
-    async def answer(self, answers: Sequence[bytes]) -> bool:
-        """Start the audio towards the addresses in these SDPs. Return False unless the relay has confirmed that."""
-        responses = await self._send("subscribe answer", [{"sdp": sdp, "flags": _ANSWER_FLAGS} for sdp in answers])
-        return all(each and each.get(b"result") == b"ok" for each in responses)
+class Subscriptions:
+    """The two subscriptions that the state of a recording names."""
+
+    def __init__(self, client: MediaRelayClient, state: RecordingState) -> None:
+        self._client = client
+        self._call_id = state.relay_call_id
+        self.relay_name = state.relay_name.decode("utf-8", "replace")
+        suffix = b" %d" % state.subscription_id if state.subscription_id else b""
+        self.tags = [b"%b%d%b" % (SUBSCRIPTION_TAG_PREFIX, index + 1, suffix) for index in STREAM_INDEXES]
+
+    async def request(self, streams: Sequence[StreamRequest]) -> list[bytes]:
+        """Make the subscriptions, which send nothing yet. Return the relay's offers; empty if one is missing."""
+        offers = []
+        for index, stream in enumerate(streams):
+            offer = await self._subscribe(index, stream)
+            if offer and (stream.suite or find_family(sdp.find_address(offer)) != stream.family):
+                offer = await self._publish(index, stream, offer)
+            if not offer:
+                return []
+            offers.append(offer)
+        return offers
+
+    async def _subscribe(self, index: int, stream: StreamRequest) -> bytes:
+        """Subscribe to a party with plain RTP, because an SRTP subscription would get the party's own key."""
+        # Up to 13.5, this command makes the relay read the party's SDP again and switch to its first crypto suite.
+        excluded = [b"no-" + suite for suite in stream.unused_suites]
+        command: _Command = {**_CODEC_OPTIONS, "from-tag": stream.source_tag, "address-family": stream.family}
+        command["transport-protocol"], command["SDES"] = "RTP/AVP", [b"off", *excluded]
+        return await self._ask_for_sdp("subscribe request", index, stream, command)
+
+    async def _publish(self, index: int, stream: StreamRequest, offer: bytes) -> bytes:
+        """Give a subscription its address family and a new key, and return its new SDP.
+
+        No other command does either in all versions: `subscribe request` ignores the family before 13.5.
+        """
+        placeholder = sdp.build_placeholder(offer, stream.family, stream.suite)
+        command: _Command = {"from-tag": self.tags[index], "sdp": placeholder, "SDES": ["pad"], "flags": ["asymmetric"]}
+        return await self._ask_for_sdp("publish", index, stream, command)
+
+    async def _ask_for_sdp(self, name: str, index: int, stream: StreamRequest, command: _Command) -> bytes:
+        command = command | _TRANSPORT_OPTIONS
+        if stream.network:
+            command["interface"] = stream.network
+        (response,) = await self._send(name, {index: command})
+        text: bytes = b"" if response is None else response.get(b"sdp", b"")
+        return text if sdp.find_address(text) else b""
+
+    async def answer(self, answers: Mapping[int, bytes]) -> bool | None:
+        """Start the audio towards the addresses in these SDPs, which are given by the index of their stream.
+
+        This may be repeated, and must be after each SDP exchange of the call, so that the recorder keeps its codec.
+
+        Returns:
+            True if the relay has confirmed that, and False if it has rejected an SDP. None if it has not responded,
+            or has lost the session.
+        """
+        commands: dict[int, _Command] = {}
+        for index, text in answers.items():
+            # Without `offer`, the relay ignores a codec that was not in the previous answer.
+            codec: _Command = {"offer": [sdp.find_first_codec(text)]}
+            commands[index] = {"sdp": text, "flags": _ANSWER_FLAGS, "codec": codec}
+        responses = await self._send("subscribe answer", commands)
+        if any(each is None or _is_gone(each) for each in responses):
+            return None
+        return all(each.get(b"result") == b"ok" for each in responses)
 
     async def end(self) -> bool:
         """Stop the audio. Return False unless the relay has confirmed that.
@@ -51,23 +109,37 @@ class Subscriptions(NamedTuple):
         An `inactive` answer would not do, because rtpengine 10.5 keeps sending.
         """
         responses = await self.end_without_waiting()
-        return all(each and (each.get(b"result") == b"ok" or is_unknown_session(each)) for each in responses)
+        return all(each and (each.get(b"result") == b"ok" or _is_gone(each)) for each in responses)
 
     def end_without_waiting(self) -> AsyncOperation:
         """Stop the audio of a session that is being deleted, which a relay may delay by many seconds."""
-        return self._send("unsubscribe", [{}, {}])
+        return self._send("unsubscribe", {index: {} for index in STREAM_INDEXES})
 
-    def _send(self, name: str, commands: Sequence[_Command]) -> AsyncOperation:
-        """Send one command per subscription. The result is the list of responses, with None for each timeout."""
-        operation, responses = AsyncOperation(), dict[bytes, NgResponse | None]()
+    def query(self) -> AsyncOperation:
+        """Ask for the packet counts of each subscription and its party.
 
-        def on_response(tag: bytes, response: NgResponse | None) -> None:
-            responses[tag] = response
-            if len(responses) == len(_TAGS):
-                operation.finish([responses[each] for each in _TAGS])
+        A query without a tag would also list every ended subscription, and outgrow a datagram.
+        """
+        return self._send("query", {index: {"from-tag": self.tags[index]} for index in STREAM_INDEXES})
 
-        relay_name, may_be_gone = self.relay_name.decode("utf-8", "replace"), name == "unsubscribe"
-        for tag, fields in zip(_TAGS, commands, strict=True):
-            command: _Command = {"command": name, "call-id": self.call_id, "to-tag": tag, **fields}
-            self.client.send_command(relay_name, command, partial(on_response, tag), may_be_gone)
+    def _send(self, name: str, commands: Mapping[int, _Command]) -> AsyncOperation:
+        """Send commands by stream index. The result is the list of their responses, with None for each timeout."""
+        operation, responses = AsyncOperation(), dict[int, NgResponse | None]()
+
+        def on_response(index: int, response: NgResponse | None) -> None:
+            responses[index] = response
+            if len(responses) == len(commands):
+                operation.finish([responses[each] for each in commands])
+
+        may_be_gone = name in ("unsubscribe", "query")
+        for index, fields in commands.items():
+            command: _Command = {"command": name, "call-id": self._call_id, **fields}
+            if name not in ("publish", "query"):
+                command["to-tag"] = self.tags[index]
+            self._client.send_command(self.relay_name, command, partial(on_response, index), may_be_gone)
         return operation
+
+
+def _is_gone(response: NgResponse) -> bool:
+    """Return True if the relay has lost the session, or has removed the subscription, as version 26 does at its end."""
+    return is_unknown_session(response) or response.get(b"error-reason") == b"To-tag not found"

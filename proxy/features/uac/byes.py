@@ -105,6 +105,8 @@ class ByeSender(DialogClient):
         if may_be_duplicate and status == STATUS_NO_SUCH_DIALOG:
             dialog.remove()
             return
+        for observer in self.observers:
+            observer.on_bye_status(party, status)
         was_unconfirmed = dialog.has_flag(layout.FLAG_END_UNCONFIRMED)
         party.update_or_retry(self._apply_bye_result, status)
         if dialog.has_flag(layout.FLAG_END_UNCONFIRMED) and not was_unconfirmed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
+from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 
@@ -29,6 +30,12 @@ class CallObserver:
 
     def on_call_ended(self, call: Dialog, reason: EndReason) -> None:
         """Release what belongs to a call that has ended. This may be called more than once."""
+
+    def on_bye_status(self, party: Party, status: int) -> None:
+        """Note the final status of the BYE with which this server has ended a party's call."""
+
+    def on_recorder_ack(self, sender: Party, ack: Message, source: Address) -> None:
+        """Handle an ACK in this server's dialog with a recorder, which no policy sees."""
 
     def on_local_request(self, callee: Party, method: str, cseq: int, sdp: bytes) -> Message | None:
         """Handle a request to this server as the callee of a call, and return the response to an INVITE."""

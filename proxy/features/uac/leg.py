@@ -273,11 +273,25 @@ class Leg:
         else:
             on_done()
 
-    def ping(self, on_status: Callable[[int], None]) -> None:
-        """Send an OPTIONS, and pass its final status to `on_status`. That is 408 after a timeout."""
+    def ping(self, on_status: Callable[[int], None]) -> int:
+        """Send an OPTIONS, and return its CSeq; 0 if it is not sent.
+
+        `on_status` gets the final status. That is 408 after a timeout, and 503 if the party's port is closed.
+        """
         party = self.party
-        if party is not None and party.dialog.is_live and (cseq := party.update(allocate_cseq)):
-            self.client.send(DialogRequest(party, "OPTIONS", cseq, on_status))
+        if party is None or not party.dialog.is_live or not (cseq := party.update(allocate_cseq)):
+            return 0
+        self.client.send(DialogRequest(party, "OPTIONS", cseq, on_status))
+        return cseq
+
+    def abandon_ping(self, cseq: int) -> None:
+        """Stop retransmitting the OPTIONS of `ping`, and ignore its response."""
+        if (party := self.party) is None:
+            return
+        seed, layer = via_branch_hash_input(party, "OPTIONS", cseq), self.worker.transaction_layer
+        branch = self.worker.branch_and_route_signer.via_branch_for_own_request(seed)
+        if transaction := layer.find_client_transaction(branch, "OPTIONS"):
+            layer.abandon_transaction(transaction)
 
     def suspend(self) -> None:
         """Drop the leg's requests without sending anything, because another node continues them (rule R23)."""

@@ -128,6 +128,7 @@ class Office:
                 callee=profiles[0] if len(profiles) == 1 and profiles != ["webrtc"] else "",
                 **self.anchor_options,
             )
+        self.after_anchoring(request, user)
         if user.startswith("*8"):
             await request.pick_up(user[2:])
         elif user == "701":
@@ -135,6 +136,9 @@ class Office:
                 request.park(user)
         elif (await request.relay(request.lookup())).status >= 300 and len(profiles) > 1:
             request.relay(request.lookup("sip:voicemail@example.com"))
+
+    def after_anchoring(self, request, user: str) -> None:
+        """Let a subclass add to the policy for a call to `user`."""
 
     def phone(self, user: str, kind: str) -> Endpoint:
         self.phones.append(Endpoint(user, next(_serial), kind, self._send))

@@ -21,7 +21,7 @@ from sqlalchemy.engine import make_url
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PENDING_HEADER, PROBLEM_CONTENT_TYPE, build_document
 from workers.control.api.record_reader import RecordReader
-from workers.control.api.recording import find_call_id, put_recording
+from workers.control.api.recording import RECORDING_METHODS, find_call_id, handle_recording_request
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
@@ -85,7 +85,10 @@ class ApiEndpoint(HttpCommandEndpoint):
             methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
             self._identify_by_token(request)
-            methods = ("PUT",) if find_call_id(path) else _resolve_api_path_or_raise_404(request).allowed_http_methods
+            is_recording = bool(find_call_id(path))
+            methods = (
+                RECORDING_METHODS if is_recording else _resolve_api_path_or_raise_404(request).allowed_http_methods
+            )
         if request.method.decode() not in methods:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
 
@@ -148,6 +151,8 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     async def _read_record(self, request: h11.Request) -> bytes:
         """Return the encoded response to a plain GET of one record; empty if the request needs a fork of its own."""
+        if find_call_id(request_path(request).decode()):
+            return b""
         is_record = request.method == b"GET" and _resolve_api_path_or_raise_404(request).path_segments
         if not is_record or b"if-match" in dict(request.headers):
             return b""
@@ -167,7 +172,9 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     def _execute_and_disconnect(self, request: h11.Request, body: bytes, operator: Operator) -> bytes:
         if call_id := find_call_id(request_path(request).decode()):  # the command writes the audit line
-            result, document = put_recording(self._commands, operator, call_id, body)
+            result, document = handle_recording_request(
+                self._commands, operator, request.method.decode(), call_id, body
+            )
             return b"%d\n%b" % (result, orjson.dumps(document))
         output = self._execute(request, body)
         status = int(output[:3])

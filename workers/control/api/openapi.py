@@ -8,7 +8,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
-from workers.control.api.recording import RECORDING_PATH, RECORDING_SCHEMA
+from workers.control.api.recording import RECORDING_PATH, RECORDING_SCHEMAS
 from workers.control.api.requests import BASE_PATH, DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
 from workers.control.http_endpoint import MAX_BODY_BYTES
 from workers.provisioning.models import User
@@ -92,7 +92,7 @@ def build_document(resources: Collection[ApiResource]) -> JsonObject:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": _build_schemas(resources) | {"Recording": RECORDING_SCHEMA},
+            "schemas": _build_schemas(resources) | RECORDING_SCHEMAS,
         },
     }
 
@@ -174,11 +174,20 @@ def _operations_for_one_record(resource: ApiResource) -> JsonObject:
 
 def _operations_for_recording() -> JsonObject:
     call = {"name": "id", "in": "path", "required": True, "schema": _STRING_SCHEMA | {"minLength": 1}}
-    responses = {200: _build_response("The media relay has confirmed the change.", "Recording")}
-    body = {"required": True, "content": {JSON_CONTENT_TYPE: {"schema": _schema_ref("Recording")}}}
+    changed = {200: _build_response("The media relay has confirmed the change.", "Recording")}
+    started = {200: _build_response("The media relay sends a recorder the audio.", "RecordingStatus")}
+    found = {200: _build_response("The state of the recording.", "RecordingStatus")}
+
+    def require_body(schema: str) -> JsonObject:
+        return {"requestBody": {"required": True, "content": {JSON_CONTENT_TYPE: {"schema": _schema_ref(schema)}}}}
+
+    description = "The call's dialog ID, or the Call-ID that either party sees."
     return {
-        "parameters": [call | {"description": "The call's dialog ID or Call-ID.", "example": "a84b4c76e66710"}],
-        "put": _build_operation("calls", "put_recording", responses, 400, 404, 413) | {"requestBody": body},
+        "parameters": [call | {"description": description, "example": "a84b4c76e66710"}],
+        "get": _build_operation("calls", "get_recording", found, 404),
+        "post": _build_operation("calls", "start_recording", started, 400, 404, 409, 413)
+        | require_body("RecordingStart"),
+        "put": _build_operation("calls", "put_recording", changed, 400, 404, 413) | require_body("Recording"),
     }
 
 

@@ -1,10 +1,6 @@
 """The recording follows whatever happens to the call: each party stays on its own track, as the metadata says."""
 
-import re
-from base64 import b64decode
-
 import pytest
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from tests.support.media.endpoint import SDP_TYPE
@@ -12,17 +8,6 @@ from tests.support.media.office import MOVE_REASONS
 from tests.support.workers.child_fixtures import is_readable
 
 each_mode = pytest.mark.parametrize("office", [{}, {"is_b2bua": True}], indirect=True, ids=["proxy", "b2bua"])
-
-
-def decrypt_srtp(packet, master):
-    """Return the payload of a packet in AES counter mode before the first rollover (RFC 3711 §4.1.1 and §4.3)."""
-
-    def apply(key, counter, data):
-        return Cipher(algorithms.AES(key), modes.CTR((counter << 16).to_bytes(16))).decryptor().update(data)
-
-    key, salt = (apply(master[:16], int.from_bytes(master[16:]) ^ label << 48, bytes(16)) for label in (0, 2))
-    ssrc, sequence = int.from_bytes(packet[8:12]), int.from_bytes(packet[2:4])
-    return apply(key, int.from_bytes(salt[:14]) ^ ssrc << 48 ^ sequence, packet[12:])
 
 
 def answer_with_early_sdp(call, tag=""):
@@ -215,38 +200,6 @@ def test_worker_may_crash_before_any_message(office):
         recorder = next(index for index, each in enumerate(office.recorders) if each.open_sessions)
         office.assert_recorded(alice.call, bob.call, by=recorder)
         office.finish(alice.call)
-
-
-@pytest.mark.parametrize(
-    ("kinds", "profile", "protocol"),
-    [
-        (("srtp", "rtp"), "", "RTP/SAVP"),
-        (("rtp", "webrtc"), "", "RTP/SAVP"),
-        (("rtp", "rtp"), "srtp", "RTP/SAVP"),
-        (("srtp", "rtp"), "rtp", "RTP/AVP"),
-        (("rtp+video", "rtp+video"), "", "RTP/AVP"),
-    ],
-)
-def test_encryption_has_keys_of_its_own(office, kinds, profile, protocol):
-    office.record_options["profile"] = profile
-    calls = office.connect(kinds)
-    (*_, packet), recorder = office.assert_recorded(*calls), office.recorders[0]
-    assert [(stream.kind, stream.protocol) for stream in recorder.streams] == [("audio", protocol)] * 2
-    offered_keys = recorder.streams[kinds[1] != "webrtc"].keys
-    key = next((key for suite, key in offered_keys.items() if "AES_CM_128" in suite), "")
-    assert (decrypt_srtp(packet, b64decode(key)) if key else packet[12:])[:160] == b"\x2a" * 160
-    keys = re.findall(r"inline:([\w+/]+)", "".join(call.local + call.remote for call in calls))
-    assert not [key for key in keys for invite in recorder.invites if key.encode() in invite.body]
-    office.finish(calls[0])
-
-
-def test_recorder_that_takes_no_encryption_gets_no_audio(office, monkeypatch):
-    office.expected_warnings, office.record_options["profile"] = {"recorder has failed"}, "srtp"
-    for recorder in office.recorders:
-        monkeypatch.setattr(recorder, "build_sdp", lambda build=recorder.build_sdp: build().replace("SAVP", "AVP"))
-    calls = office.connect()
-    office.wait(2), office.assert_unrecorded(*calls)
-    assert not any(recorder.open_sessions for recorder in office.recorders)
 
 
 def test_other_socket_does_not_attract_the_audio(office):

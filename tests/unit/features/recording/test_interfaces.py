@@ -5,25 +5,22 @@ import pytest
 from loadtests.reliability.ledger.setup import read_code_blocks
 from proxy.sip.sdp import extract_sdp
 from tests.support.features.fake_media_relay import sdp
+from workers.cli.command_line import run_command
 from workers.policy_kit import PolicyKit
 from workers.settings.file import load_config
 from workers.settings.policy_script import load_policy
 from workers.settings.script_lint import script_config_warnings
 
-SETTINGS = '[node]\ndomains = ["example.com"]\n[listen]\nudp = ["192.0.2.100:5060"]\n[routing]\nscript = "routing.py"\n'
 SDP_TYPE = {"Content-Type": "application/sdp"}
-POLICY = read_code_blocks("python", "recording.md")[0].replace("await request.authorize()", "request.from_uri")
+EXAMPLE = read_code_blocks("python", "recording.md")[0]
+POLICY = EXAMPLE.replace("await request.authorize()", "request.from_uri")
 POLICY = POLICY.replace("user.domain", "user.host")
-PAUSE_ON_INFO = """
-@sipherd.on_in_dialog("INFO")
-async def pause(request):
-    request.reply(200 if await request.dialog.pause_recording() else 503)
-"""
+(INFO_HANDLER,) = (each for each in read_code_blocks("python", "recording.md") if "on_in_dialog" in each)
 
 
 def write_files(directory, policy):
     (directory / "routing.py").write_text(policy)
-    (directory / "sipherd.toml").write_text(SETTINGS + read_code_blocks("toml", "recording.md")[0])
+    (directory / "sipherd.toml").write_text(read_code_blocks("toml", "recording.md")[0])
     return directory / "sipherd.toml"
 
 
@@ -32,8 +29,18 @@ def dial(kit):
     return kit.request("INVITE", "sip:bob@example.com", headers=SDP_TYPE, body=sdp(4000))[-1]
 
 
+def test_example_passes_the_check_without_warnings(tmp_path, capsys):
+    config = str(write_files(tmp_path, EXAMPLE))
+    run_command(["check", "-c", config])
+    output = "".join(capsys.readouterr()).replace(config, "")
+    assert "no errors" in output
+    assert "warning" not in output.replace(str(tmp_path), "").lower()
+
+
 def test_example_records_and_the_policy_can_pause(tmp_path):
-    kit = PolicyKit(settings=write_files(tmp_path, POLICY + PAUSE_ON_INFO))
+    kit = PolicyKit(
+        settings=write_files(tmp_path, POLICY + INFO_HANDLER.replace('request.headers.get("Record")', '"off"'))
+    )
     answer = kit.answer(dial(kit), 200, headers=SDP_TYPE, body=sdp(5000))[0]
     (invite,) = kit.advance(0.1)
     assert (invite.destination, invite.header("X-Customer")) == ("192.0.2.30:5060", "example.com")
@@ -51,12 +58,23 @@ def test_example_records_and_the_policy_can_pause(tmp_path):
         ('"X-Customer"', '"Contact"', "cannot be set"),
         ("user.host", '"a\\r\\nb: c"', "line"),
         ("headers=", 'profile="dtls", headers=', "rtp or srtp"),
+        ("headers=", 'network="in side", headers=', "network must be"),
+        ("headers=", 'caller="Alice", headers=', "must be a URI"),
+        ("headers=", "max_gap=0.5, headers=", "max_gap must be"),
     ],
 )
 def test_invalid_argument_is_named(tmp_path, old, new, message):
     kit = PolicyKit(settings=write_files(tmp_path, POLICY.replace(old, new)))
     assert dial(kit).line.startswith("500")
     assert message in kit.log[0]
+
+
+def test_second_record_to_replaces_the_first_with_a_warning(tmp_path):
+    policy = POLICY.replace("request.anchor_media()", 'request.anchor_media(); request.record_to("recorders")')
+    kit = PolicyKit(settings=write_files(tmp_path, policy))
+    kit.answer(dial(kit), 200, headers=SDP_TYPE, body=sdp(5000))
+    assert kit.advance(0.1)[0].header("X-Customer") == "example.com"
+    assert ["replaces an earlier one" in line for line in kit.log] == [True]
 
 
 def test_check_warns_of_missing_anchoring(tmp_path):

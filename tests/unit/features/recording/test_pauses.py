@@ -62,6 +62,17 @@ def test_pause_is_not_confirmed_while_the_relay_does_not_respond(office):
     office.assert_unrecorded(*calls)
 
 
+def test_pause_is_confirmed_although_the_first_confirmation_was_lost(office):
+    calls = office.connect()
+    office.assert_recorded(*calls)
+    (call_id,) = office.relay.active_call_ids()
+    for tag in ("recorder 1", "recorder 2"):
+        office.relay.ng_command("unsubscribe", **{"call-id": call_id, "to-tag": tag})
+    assert office.set_paused(calls[0], True).is_confirmed()
+    assert office.set_paused(calls[0], False).is_confirmed()
+    office.assert_recorded(*calls)
+
+
 def test_pause_does_not_wait_for_the_recorder(office):
     office.expected_warnings = {"recorder has failed"}
     calls = office.connect()

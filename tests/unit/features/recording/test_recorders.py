@@ -1,16 +1,21 @@
 """Recorders that fail, recover or send requests of their own. None of that may disturb the call."""
 
+import re
+
 import pytest
 
+from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.dialog.ended_call import build_call_history_entry
+from proxy.features.gateways.health_check import GatewayProber
 from tests.support.media.endpoint import SDP_TYPE
+from tests.support.media.recording import PAYLOAD
 
 one_recorder = pytest.mark.parametrize("office", [{"recorder_count": 1}], indirect=True, ids=["one"])
 
 
 @pytest.fixture(autouse=True)
 def expect_failures(office):
-    office.expected_warnings = {"recorder has failed", "gateway is down", "gateway is up"}
+    office.expected_warnings = {"recorder has failed", "gateway is down", "gateway is up again"}
 
 
 def count_requests(*calls):
@@ -27,16 +32,40 @@ def test_next_recorder_takes_a_call_that_the_first_does_not(office, status, gap)
     assert (summary["recorders"], summary["seconds_unrecorded"]) == (["second"], pytest.approx(gap, abs=0.11))
 
 
-@pytest.mark.parametrize(("fault", "longest_gap"), [("hangs up", 0.2), ("restarts", 5), ("is silent", 9.2)])
+def hangs_up(office, recorder):
+    recorder.open_sessions.clear()
+    recorder.send(recorder.sip.in_dialog("BYE"))
+
+
+def restarts(office, recorder):
+    recorder.open_sessions.clear()
+    recorder.status = 481
+
+
+def crashes(office, recorder):
+    """Its port is closed, which the transport layer reports as 503."""
+    recorder.lose_power()
+    office.world.unreachable_addresses.add(recorder.at)
+
+
+def loses_power(office, recorder):
+    recorder.lose_power()
+
+
+def leaves_a_load_balancer(office, recorder):
+    recorder.open_sessions.clear()
+    recorder.status = 503
+
+
+LONGEST_GAP_BY_FAULT = {hangs_up: 0.2, restarts: 1.2, crashes: 2.2, leaves_a_load_balancer: 2.2, loses_power: 5.2}
+
+
+@pytest.mark.parametrize(("fault", "longest_gap"), LONGEST_GAP_BY_FAULT.items())
 def test_next_recorder_continues_the_session(office, fault, longest_gap):
     calls, (first, second) = office.connect(), office.recorders
-    office.wait(6)
-    first.open_sessions.clear()
-    if fault == "hangs up":
-        first.send(first.sip.in_dialog("BYE"))
-    else:
-        first.status = 481 if fault == "restarts" else 0
-    office.wait(10), office.assert_recorded(*calls, by=1)
+    office.wait(6), office.run(0.6)
+    fault(office, first)
+    office.wait(7), office.assert_recorded(*calls, by=1)
     assert first.metadata.find("{*}session").attrib == second.metadata.find("{*}session").attrib
     assert count_requests(*calls) == 2
     (summary,) = office.finish(calls[0])
@@ -64,15 +93,124 @@ def test_short_silence_is_a_false_alarm(office):
     office.wait(3)
     first.status = 200
     office.wait(10), office.assert_recorded(*calls)
-    assert (len(first.invites), office.finish(calls[0])[0]["seconds_unrecorded"]) == (1, 0)
+    (summary,) = office.finish(calls[0], has_doubt=True)
+    assert (len(first.invites), summary["recorders"]) == (1, ["first"])
+    assert summary["seconds_unrecorded"] <= 4.2
 
 
 def test_recorder_that_ignores_pings_keeps_the_call(office, monkeypatch):
     first, receive = office.recorders[0], office.recorders[0].receive
     monkeypatch.setattr(first, "receive", lambda message: message.cseq_method == "OPTIONS" or receive(message))
     calls = office.connect()
-    office.wait(45), office.assert_recorded(*calls)
+    office.wait(38), office.assert_recorded(*calls)
+    (summary,) = office.finish(calls[0])
+    assert (summary["recorders"], summary["seconds_unrecorded"]) == (["first"], 0)
+
+
+def test_recorder_that_ignores_pings_is_replaced_once_it_fails(office, monkeypatch):
+    first, receive = office.recorders[0], office.recorders[0].receive
+    monkeypatch.setattr(first, "receive", lambda message: message.cseq_method == "OPTIONS" or receive(message))
+    calls = office.connect()
+    office.wait(7), first.lose_power(), office.wait(10)
+    office.assert_recorded(*calls, by=1)
+    office.finish(calls[0])
+
+
+@pytest.mark.parametrize("seconds", [1, 3, 20])
+@pytest.mark.parametrize("fault", [restarts, crashes, loses_power])
+@one_recorder
+def test_cdr_shows_a_failure_that_lasts_until_the_end(office, fault, seconds):
+    calls = office.connect()
+    office.wait(3), office.run(0.2), fault(office, office.recorders[0]), office.wait(seconds)
+    counted_s = office.world.count("sipherd:ms_unrecorded") / 1_000
+    (summary,) = office.finish(calls[0])
+    assert summary["seconds_unrecorded"] >= seconds
+    assert counted_s >= seconds - 3
+    assert office.world.count("sipherd:ms_unrecorded") == summary["seconds_unrecorded"] * 1_000
+
+
+@pytest.mark.parametrize("seconds", [3, 10])
+@one_recorder
+def test_cdr_shows_an_outage_of_the_network_that_the_session_survives(office, seconds):
+    calls, (recorder,) = office.connect(), office.recorders
+    office.wait(3), office.run(0.6)
+    recorder.is_connected = False
+    office.wait(seconds)
+    recorder.is_connected = True
+    office.wait(5), office.assert_recorded(*calls)
+    assert office.read_status(calls[0])["state"] == "recording"
     assert office.finish(calls[0])[0]["recorders"] == ["first"]
+
+
+@one_recorder
+def test_call_is_offered_as_soon_as_an_unreachable_recorder_responds_again(office):
+    (recorder,) = office.recorders
+    crashes(office, recorder)
+    calls = office.connect()
+    office.wait(18)
+    recorder.is_connected = True
+    office.world.unreachable_addresses.clear()
+    GatewayProber(office.world.worker).send_options_ping(b"probe\0first")
+    office.wait(2), office.assert_recorded(*calls)
+    office.finish(calls[0])
+
+
+@one_recorder
+def test_recorder_that_keeps_hanging_up_does_not_use_up_the_ports_of_the_relay(office):
+    calls, (recorder,) = office.connect(), office.recorders
+    office.muted.update(calls)
+    for _ in range(150):
+        office.run(1)
+        if recorder.open_sessions:
+            hangs_up(office, recorder)
+    assert len(recorder.invites) == 7
+
+
+def test_recorder_behind_a_firewall_that_drops_tcp_gets_the_invite_by_udp(office, monkeypatch):
+    office.world.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(1_300)
+    first, receive = office.recorders[0], office.recorders[0].receive
+    monkeypatch.setattr(first, "receive", lambda message: b"/TCP " in message.named(b"Via")[0] or receive(message))
+    calls = office.connect()
+    office.wait(2), office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == pytest.approx(1.5, abs=0.11)
+
+
+@pytest.mark.parametrize("address", ["IP4 recorder.invalid", "IP6 ::1"])
+def test_next_recorder_is_tried_if_the_relay_cannot_use_the_address(office, monkeypatch, address):
+    office.expected_warnings.add("media relay returned an error")
+    first, build = office.recorders[0], office.recorders[0].build_sdp
+    monkeypatch.setattr(first, "build_sdp", lambda: build().replace("c=IN IP4 127.0.83.1", f"c=IN {address}"))
+    calls = office.connect()
+    office.wait(1), office.assert_recorded(*calls, by=1)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] < 1
+
+
+@pytest.mark.parametrize("omits_line", [False, True])
+@pytest.mark.parametrize("index", [0, 1])
+def test_recorder_that_takes_one_stream_gets_it_and_the_other_party_is_a_gap(office, monkeypatch, index, omits_line):
+    office.expected_warnings.add("recorder takes only one of the two streams")
+    first, build = office.recorders[0], office.recorders[0].build_sdp
+    first.rejected_labels = {2 - index}
+    if omits_line:
+        monkeypatch.setattr(first, "build_sdp", lambda: re.sub(r"m=audio 0 .*\n(a=.*\n)*", "", build()))
+        monkeypatch.setattr(first.checker, "observe", lambda *_, **__: None)
+    calls = office.connect()
+    office.wait(6)
+    assert office.speak_until_recorded(calls[index], first, index) == PAYLOAD
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] > 5
+
+
+@pytest.mark.parametrize("has_offer", [True, False], ids=["re-INVITE", "ACK"])
+@pytest.mark.parametrize("profile", ["rtp", "srtp"])
+def test_recorder_may_change_its_codec_and_ports(office, has_offer, profile):
+    office.record_options["profile"] = profile
+    calls, first = office.connect(), office.recorders[0]
+    office.assert_recorded(*calls)
+    first.codec, first.tracks = "0", first.tracks[::-1]
+    content = {"headers": SDP_TYPE, "body": first.build_sdp()} if has_offer else {}
+    first.send(first.sip.in_dialog("INVITE", **content))
+    office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
 
 
 @one_recorder

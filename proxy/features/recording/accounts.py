@@ -1,0 +1,182 @@
+"""Divides a call's time into recorded, paused and unrecorded, according to the evidence.
+
+Time counts as recorded only if both the relay and the recorder have confirmed it afterwards: the relay by its packet
+counts, and the recorder by a response in the recording session. Everything else is a gap, from the last evidence on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording
+from proxy.features.recording.audio_check import Verdict
+from proxy.features.recording.recorded_call import update_recording
+from proxy.features.uac.leg import Legs
+from proxy.limits.counters import MS_UNRECORDED, RECORDING_PAUSES
+
+# The relay's counts are a second apart, so its last ones cover a planned end of the audio that follows this soon.
+_RELAY_EVIDENCE_TTL_MS: Final = 2_000
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """The period that one witness has confirmed without interruption, in Unix ms."""
+
+    since_ms: int = 0  # 0 while it confirms nothing
+    until_ms: int = 0
+
+    def extend(self, since_ms: int, until_ms: int) -> None:
+        self.since_ms = self.since_ms or since_ms
+        self.until_ms = max(self.until_ms, until_ms)
+
+
+class Accounts:
+    """One worker's evidence about the recording of the call under `key`, which it books in the call's record."""
+
+    def __init__(self, legs: Legs, key: bytes) -> None:
+        self._legs, self._worker, self._key = legs, legs.worker, key
+        self._relay, self._recorder = _Evidence(), _Evidence()
+        self._checked_at_ms = 0  # when the relay was last asked for counts that it then gave
+        self._stopped_at_ms = 0  # the end of the time in `RecordingState.unconfirmed_ms`
+        self.lost_since_ms = 0  # the start of the current gap, if that is known to be a failure
+
+    # -- phases -----------------------------------------------------------------------------------
+
+    def enter(self, phase: RecordingPhase, at_ms: int = 0) -> bool:
+        """Enter a phase as planned, by default now. Return False if the write has failed.
+
+        If the call was being recorded, the time since the last evidence waits for the recorder's next response.
+        """
+        at_ms = at_ms or self._worker.wall_ms
+        if phase in (RecordingPhase.PAUSED, RecordingPhase.IDLE):
+            self.lost_since_ms = 0
+
+        def assign(call: Dialog, state: RecordingState) -> None:
+            if state.phase == phase:
+                return
+            was_recording = state.phase == RecordingPhase.RECORDING
+            state.enter_phase(phase, call, at_ms)
+            if was_recording:
+                self._stopped_at_ms = at_ms
+                if not self._relay.since_ms or at_ms - self._relay.until_ms > _RELAY_EVIDENCE_TTL_MS:
+                    _write_off(state)
+                elif self._recorder.since_ms and self._recorder.until_ms >= at_ms:
+                    state.unconfirmed_ms = 0
+
+        return self._book(assign)
+
+    def interrupt(self) -> None:
+        """Start a gap at the last evidence, because the audio is not known to have reached a recorder."""
+
+        def assign(call: Dialog, state: RecordingState) -> None:
+            if state.phase in (RecordingPhase.RECORDING, RecordingPhase.UNRECORDED):
+                start_ms = state.phase_start_ms(call) if state.phase == RecordingPhase.RECORDING else 0
+                self.lost_since_ms = self.lost_since_ms or start_ms or self._worker.wall_ms
+            if state.phase == RecordingPhase.RECORDING:
+                state.enter_phase(RecordingPhase.UNRECORDED, call, call.ended_ms or self._worker.wall_ms)
+            _write_off(state)
+
+        self._book(assign)
+
+    def on_gap_continuing(self) -> None:
+        """Note that a check has found the call unrecorded."""
+        self.lost_since_ms = self.lost_since_ms or self._worker.wall_ms
+        self._count_open_time(RecordingPhase.UNRECORDED)
+
+    def _count_open_time(self, phase: RecordingPhase) -> None:
+        """Add the time of the current `phase` to the statistics, except what pending evidence may still cover."""
+
+        def assign(call: Dialog, state: RecordingState) -> None:
+            open_ms = self._worker.wall_ms - state.phase_start_ms(call) - _RELAY_EVIDENCE_TTL_MS
+            if state.phase == phase:
+                state.counted_unrecorded_ms = max(state.counted_unrecorded_ms, state.unrecorded_ms + open_ms)
+
+        self._book(assign)
+
+    # -- the relay --------------------------------------------------------------------------------
+
+    def on_subscribed(self) -> None:
+        """Note that the relay has accepted the recorder's address for new subscriptions."""
+        now_ms = self._checked_at_ms = self._worker.wall_ms
+        self._relay = _Evidence(now_ms, now_ms)
+        self.enter(RecordingPhase.RECORDING)
+
+    def on_verdict(self, verdict: Verdict, asked_at_ms: int) -> None:
+        """Book the result of a check of the relay's packet counts."""
+        if verdict is Verdict.SENT:
+            self._relay.extend(self._checked_at_ms or asked_at_ms, asked_at_ms)
+            self._confirm()
+        elif verdict is Verdict.UNKNOWN:
+            # The statistics must show a silent relay. The CDR does not, if its counts later prove that it kept sending.
+            self._count_open_time(RecordingPhase.RECORDING)
+        elif verdict is not Verdict.UNDECIDED:
+            self._relay.since_ms = 0
+            self.interrupt()
+        if verdict is not Verdict.UNKNOWN:
+            self._checked_at_ms = asked_at_ms
+        if verdict in (Verdict.UNKNOWN, Verdict.NO_AUDIO) and self._recorder.since_ms:
+            self.lost_since_ms = 0  # neither a silent control port nor silent parties prove a failure
+
+    # -- the recorder -----------------------------------------------------------------------------
+
+    def on_response(self, at_ms: int) -> None:
+        """Note that the recorder still had the recording session at this time."""
+        self._recorder.extend(at_ms, at_ms)
+        self._confirm()
+
+    def on_silence(self) -> None:
+        """Note that the recorder's response is overdue, or that it has failed."""
+        self._recorder.since_ms = 0
+        self.interrupt()
+
+    # -- the record -------------------------------------------------------------------------------
+
+    def _confirm(self) -> None:
+        """Book as recorded what both witnesses have confirmed."""
+        relay, recorder = self._relay, self._recorder
+        until_ms = min(relay.until_ms, recorder.until_ms) if relay.since_ms and recorder.since_ms else 0
+
+        def assign(call: Dialog, state: RecordingState) -> None:
+            if recorder.since_ms and recorder.until_ms >= self._stopped_at_ms:
+                state.unconfirmed_ms = 0
+            if until_ms <= state.phase_start_ms(call) or not state.subscribed_digest:
+                return
+            if state.phase == RecordingPhase.UNRECORDED and call.is_live:
+                state.enter_phase(RecordingPhase.RECORDING, call, max(relay.since_ms, recorder.since_ms))
+            if state.phase == RecordingPhase.RECORDING and until_ms > state.phase_since_ms:
+                state.phase_since_ms = state.confirmed_ms = until_ms
+                self.lost_since_ms = 0
+
+        self._book(assign)
+
+    def _book(self, change: Callable[[Dialog, RecordingState], None]) -> bool:
+        """Store a change of the accounts, and add it to the statistics. Return False if the write has failed."""
+        call = self._legs.client.load_owned_dialog(self._key)
+        before = None if call is None else load_recording(call)
+        if call is None or before is None:
+            return True
+        after = before
+
+        def assign(state: RecordingState) -> None:
+            nonlocal after
+            if not state.needs_evidence and state.phase == RecordingPhase.RECORDING:  # release 1.2 has started it
+                state.phase_since_ms = call.ended_ms or self._worker.wall_ms
+            state.needs_evidence = 1
+            change(call, state)
+            state.counted_unrecorded_ms = max(state.counted_unrecorded_ms, state.unrecorded_ms)
+            after = state
+
+        if not update_recording(call, assign):
+            return False
+        self._worker.counters.add(RECORDING_PAUSES, after.pause_count - before.pause_count)
+        self._worker.counters.add(MS_UNRECORDED, max(after.counted_unrecorded_ms - before.counted_unrecorded_ms, 0))
+        return True
+
+
+def _write_off(state: RecordingState) -> None:
+    """Book the time that waits for a confirmation as unrecorded."""
+    state.unrecorded_ms += state.unconfirmed_ms
+    state.unconfirmed_ms = 0

@@ -1,0 +1,96 @@
+"""Finds out from the relay's packet counts whether it sends the recorder the audio of each party."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum
+from typing import Any, Final, NamedTuple
+
+from proxy.features.media.relays import NgResponse, is_unknown_session
+
+# Fewer packets between two checks may be RTCP, comfort noise or the end of a DTMF event, which a recorder does not get.
+_MIN_AUDIBLE_PACKETS: Final = 5
+
+
+class Verdict(Enum):
+    """What the relay has done since the previous check."""
+
+    SENT = 1  # it has sent the audio of each audible party
+    UNDECIDED = 2  # the next check tells
+    UNKNOWN = 3  # it has not responded
+    NO_AUDIO = 4  # it has got nothing from either party, although the call is not on hold
+    NOT_SENT = 5  # it has lost the session, or the recorder does not take the stream of an audible party
+    BROKEN = 6  # a subscription does not work
+
+
+class StreamCounts(NamedTuple):
+    """The RTP packets of one subscription since it was made, and those of its party since the session was."""
+
+    received: int = 0
+    sent: int | None = 0  # None with rtpengine 10.5, which does not count them
+    has_destination: bool = False
+
+
+def read_counts(response: Any, tag: bytes) -> StreamCounts | None:
+    """Return the counts of the subscription `tag` in a response to `query`; None if it is subscribed to no audio."""
+    try:
+        leg = response[b"tags"][tag]
+        source = response[b"tags"][leg[b"subscriptions"][0][b"tag"]]
+        own_media, source_media = (
+            next(media for media in each[b"medias"] if media[b"type"] == b"audio") for each in (leg, source)
+        )
+        stream = own_media[b"streams"][0]
+        endpoint = stream.get(b"endpoint") or {}
+        has_address = bool(endpoint.get(b"port")) and endpoint[b"address"] not in (b"0.0.0.0", b"::")
+        return StreamCounts(
+            int(source_media[b"streams"][0][b"stats"][b"packets"]),
+            int(stream[b"stats_out"][b"packets"]) if b"stats_out" in stream else None,
+            has_address and b"send" in own_media[b"flags"],
+        )
+    except (AttributeError, LookupError, StopIteration, TypeError, ValueError):
+        return None
+
+
+class AudioCheck:
+    """Compares each pair of responses to `query` with the previous one."""
+
+    def __init__(self, tags: Sequence[bytes], is_new: bool) -> None:
+        """Check the subscriptions with these tags. If another worker has made them, their totals are judged first."""
+        self.tags = tags
+        self._previous: Sequence[StreamCounts] | None = None if is_new else [StreamCounts() for _ in tags]
+        self._was_quiet = False
+
+    def judge(
+        self, responses: Sequence[NgResponse | None], senders: Sequence[bool], unsent_streams: bytes, is_moving: bool
+    ) -> Verdict:
+        """Return the verdict on the time since the previous responses.
+
+        Args:
+            responses: One for each subscription, with None for a timeout.
+            senders: For each party, whether the SDPs let it send.
+            unsent_streams: The indexes of the streams that the recorder does not take.
+            is_moving: The parties are being moved, so a quiet one may be talking to another session.
+        """
+        if None in responses:
+            return Verdict.UNKNOWN
+        if any(map(is_unknown_session, filter(None, responses))):
+            return Verdict.NOT_SENT
+        counts = [each for each in map(read_counts, responses, self.tags) if each is not None]
+        if len(counts) < len(self.tags):
+            return Verdict.BROKEN
+        previous, self._previous = self._previous, counts
+        if previous is None:
+            return Verdict.UNDECIDED
+        received = [now.received - before.received for now, before in zip(counts, previous, strict=True)]
+        was_quiet, self._was_quiet = self._was_quiet, all(senders) and not any(received)
+        if self._was_quiet:
+            return Verdict.NO_AUDIO if was_quiet else Verdict.UNDECIDED
+        audible = [index for index, count in enumerate(received) if senders[index] and count >= _MIN_AUDIBLE_PACKETS]
+        missing = [index for index in audible if not _has_sent(counts[index], previous[index])]
+        if missing:
+            return Verdict.NOT_SENT if all(index in unsent_streams for index in missing) else Verdict.BROKEN
+        return Verdict.UNDECIDED if is_moving and len(audible) < sum(senders) else Verdict.SENT
+
+
+def _has_sent(counts: StreamCounts, previous: StreamCounts) -> bool:
+    return counts.has_destination and (counts.sent is None or counts.sent != previous.sent)

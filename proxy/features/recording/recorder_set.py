@@ -1,0 +1,102 @@
+"""The choice among the recorders of a gateway set, and the way of an INVITE to one of them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from proxy.constants import TCP, UDP
+from proxy.core.branch_states import CALLING
+from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import ProxyRequest
+from proxy.dialog.recording import RecordingState
+from proxy.features.gateways.failover import Gateways, relay_to
+from proxy.features.uac.dialog_client import OneShotCallback
+from proxy.gateways.gateway import Gateway
+from proxy.gateways.routes import Routes
+from proxy.shm.gateway_table import LAST_RESPONSE_AT_FIELD
+from proxy.sip.uri import parse_uri
+
+# A large INVITE tries TCP before UDP. A firewall may drop that silently, and the call is not recorded meanwhile.
+_TCP_ATTEMPT_S: Final = 1.5
+
+
+class RecorderSet:
+    """One call's view of the recorders that it may use."""
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self._worker = worker
+        self._selected: list[Gateway] = []  # the order for the next INVITE, because a set's order may be random
+        self._unreachable_at_ms: dict[bytes, int] = {}  # by name, on the monotonic clock
+        self.invited_name = b""  # of the recorder that the last INVITE has gone to, once that has its result
+
+    def list_candidates(self, state: RecordingState, excluded: bytes = b"") -> list[Gateway]:
+        """Return the recorders that have not failed in this round, in the order of their set."""
+        gateways, failed = self._worker.features.get(Gateways), [*state.failed_recorders.splitlines(), excluded]
+        members = None if gateways is None else gateways.sets.get(state.gateway_set.decode())
+        if gateways is None or members is None:
+            return []
+        selector = gateways.create_gateway_selector(members, self._worker, None, "")
+        ordered = iter(partial(selector.next_gateway, self._worker.wall_ms), None)
+        return [each for each in ordered if each.name_bytes not in failed]
+
+    def timeout_s(self, state: RecordingState) -> float:
+        """Return the set's `silence` setting."""
+        gateways = self._worker.features.get(Gateways)
+        return 0.0 if gateways is None else gateways.get_timeouts(state.gateway_set.decode()).response_timeout
+
+    def select_host(self, state: RecordingState) -> str:
+        """Select the recorder for the next INVITE, and return the host of its URI; empty if there is none."""
+        self._selected = self._selected or self.list_candidates(state)
+        return self.find_host(self._selected[0].name_bytes) if self._selected else ""
+
+    def find_host(self, name: bytes) -> str:
+        """Return the host of a recorder's URI; empty if the recorder has been removed."""
+        gateway = self._find_gateway(name)
+        return "" if gateway is None else parse_uri(gateway.uri).host.decode("latin-1")
+
+    def _find_gateway(self, name: bytes) -> Gateway | None:
+        gateways = self._worker.features.get(Gateways)
+        return None if gateways is None else gateways.gateway(name.decode())
+
+    def note_unreachable(self, name: bytes) -> None:
+        """Remember that a recorder has not responded, so that `has_recorder_returned` watches it."""
+        self._unreachable_at_ms[name] = int(self._worker.now * 1_000)
+
+    def has_recorder_returned(self) -> bool:
+        """Return True if an unreachable recorder has since responded to a health check or to another call."""
+        for name, failed_at_ms in self._unreachable_at_ms.items():
+            if (gateway := self._find_gateway(name)) is not None:
+                table = self._worker.features[Gateways].state_table
+                if table.read_u64(gateway.state_table_row, LAST_RESPONSE_AT_FIELD) > failed_at_ms:
+                    return True
+        return False
+
+    async def route_invite(self, state: RecordingState, request: ProxyRequest) -> None:
+        """Route the INVITE to one recorder, which must answer within the response timeout of its set."""
+        routes, timeout_s = Routes(self._selected or self.list_candidates(state)), self.timeout_s(state)
+        routes.set_name = state.gateway_set.decode()
+        self._selected, self.invited_name = [], b""
+        if self.has_recorder_returned():
+            self._unreachable_at_ms.clear()
+        if not routes:
+            request.reply(503)
+            return
+        fall_back = OneShotCallback(partial(_fall_back_to_udp, request))
+        self._worker.transaction_layer.timers.start(self._worker.now, _TCP_ATTEMPT_S, fall_back, 0)
+        result = await relay_to(request, routes, None, 1, (), timeout_s + _TCP_ATTEMPT_S, timeout_s)
+        self.invited_name = result.tried[0].name_bytes if result.tried else b""
+        if result.tried and result.gateway is None and result.response is None:
+            self.note_unreachable(self.invited_name)
+
+
+def _fall_back_to_udp(request: ProxyRequest) -> None:
+    """End an INVITE's attempt over TCP if that has had no response, and UDP comes next."""
+    fork = request.fork
+    if fork is None or len(fork.branches) != 1:
+        return
+    branch = fork.branches[0]
+    transports = [address.transport for address in branch.resolved_addresses[:2]]
+    is_waiting = branch.state == CALLING and not branch.is_timed_out and not branch.resolved_address_index
+    if is_waiting and transports == [TCP, UDP]:
+        fork.on_response_timeout(branch, request.worker.now)

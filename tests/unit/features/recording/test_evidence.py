@@ -1,0 +1,98 @@
+"""What the relay's packet counts prove, and what they do not. `finish` compares each CDR with the decoded audio."""
+
+from dataclasses import replace
+
+import pytest
+
+from proxy.dialog.recording import load_recording, put_recording
+from proxy.features.recording.audio_check import AudioCheck, Verdict
+
+TAGS = (b"recorder 1", b"recorder 2")
+
+
+def end_subscription(office):
+    (call_id,) = office.relay.active_call_ids()
+    office.relay.ng_command("unsubscribe", **{"call-id": call_id, "to-tag": TAGS[1]})
+
+
+def test_subscription_that_stops_is_a_gap_and_is_replaced(office):
+    office.expected_warnings = {"media relay does not send to the recorder"}
+    calls = office.connect()
+    office.wait(3), end_subscription(office), office.wait(2)
+    office.assert_recorded(*calls)
+    assert 0 < office.finish(calls[0])[0]["seconds_unrecorded"] <= 2
+
+
+def test_session_that_the_relay_has_lost_is_a_gap_although_the_call_is_not_moved(office, monkeypatch):
+    monkeypatch.setattr(office, "_check_media", lambda call: None)
+    calls = office.connect()
+    office.wait(3), office.restart_relay(), office.wait(6)
+    assert office.read_status(calls[0])["state"] == "unrecorded"
+    assert office.world.count("sipherd:ms_unrecorded") >= 3_000
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] >= 6
+
+
+@pytest.mark.parametrize("kind", ["muted party", "hold", "silent hold", "short silence"])
+def test_party_that_sends_nothing_is_no_gap(office, kind):
+    calls = office.connect()
+    office.wait(2)
+    if "hold" in kind:
+        calls[0].hold()
+    office.muted.update({"muted party": calls[:1], "hold": (), "silent hold": calls, "short silence": calls}[kind])
+    office.wait(1 if kind == "short silence" else 5)
+    office.muted.clear(), office.wait(2)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
+    assert len(office.recorders[0].invites) == 1
+
+
+def test_call_without_any_audio_at_the_relay_is_not_called_recorded_nor_ended(office):
+    office.record_options = {"required": True, "max_gap": 3}
+    calls = office.connect()
+    office.muted.update(calls), office.wait(8)
+    assert not calls[0].is_ended
+    assert office.finish(calls[0], has_doubt=True)[0]["seconds_unrecorded"] == pytest.approx(8, abs=0.2)
+
+
+def test_silent_control_port_is_no_gap_once_the_counts_show_that_the_audio_has_flowed(office):
+    office.record_options = {"required": True, "max_gap": 2}
+    office.expected_warnings = {"media relay is down", "media relay is up again"}
+    calls = office.connect()
+    office.wait(2)
+    office.unreachable_relays, office.is_unreachable_relay_silent = {"first", "second", "third"}, True
+    office.wait(3), office.unreachable_relays.clear(), office.wait(3)
+    assert not calls[0].is_ended
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
+
+
+def test_recording_that_release_1_2_has_started_continues_without_a_gap(office):
+    calls = office.connect()
+    office.wait(5)
+    call = office.find_dialog(calls[0])
+    state = replace(load_recording(call), needs_evidence=0, confirmed_ms=0, plan_digest=b"", phase_since_ms=0)
+    call.update(put_recording, state)
+    assert office.read_status(calls[0])["seconds_unrecorded"] == 0
+    office.restart_worker(), office.wait(2), office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] < 0.2
+
+
+def build_response(tag, received, sent, port=4000):
+    stream = {b"endpoint": {b"address": b"192.0.2.30", b"port": port}, b"stats": {b"packets": received}}
+    stream |= {} if sent is None else {b"stats_out": {b"packets": sent}}
+    medias = [{b"type": b"audio", b"flags": [b"send"], b"streams": [stream]}]
+    return {b"tags": {tag: {b"subscriptions": [{b"tag": b"a"}], b"medias": medias}, b"a": {b"medias": medias}}}
+
+
+@pytest.mark.parametrize(
+    ("second_stream", "verdict"),
+    [
+        ((50, 50), Verdict.SENT),
+        ((50, 0), Verdict.BROKEN),
+        ((4, 0), Verdict.SENT),  # comfort noise or RTCP
+        ((50, None), Verdict.SENT),  # rtpengine 10.5
+        ((50, None, 0), Verdict.BROKEN),
+        (("many", 50), Verdict.BROKEN),
+    ],
+)
+def test_verdict_needs_sent_packets_of_each_audible_party(second_stream, verdict):
+    responses = [build_response(TAGS[0], 50, 50), build_response(TAGS[1], *second_stream)]
+    assert AudioCheck(TAGS, is_new=False).judge(responses, (True, True), b"", is_moving=False) is verdict
