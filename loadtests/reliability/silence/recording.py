@@ -8,11 +8,13 @@ PATH and two SIPp processes as the recorders. Each party sends a tone of its own
 
 Without --calls, two calls go through each event, and then all of them through each fault. One of the two is paused
 during each step. After the step, each party's tone must be under the label that the metadata gives it, and no packet
-may have arrived in a pause. --schema takes the schema of RFC 7865 §9, and needs the Python package xmlschema.
+may have arrived in a pause. After a fault, the server's account of the gap must agree with the time without the tones.
+--schema takes the schema of RFC 7865 §9, and needs the Python package xmlschema.
 
 With --calls, that many calls are recorded while the active node and its relay lose power.
 
-Exit status: 1 if a check fails or a call is unrecorded for more than 3 s, 77 if namespaces are not permitted.
+Exit status: 1 if a check fails, a call is unrecorded for more than 3 s after the power failure, or its account is more
+than 2 s off. 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ from workers.control.reload import reload_server
 
 _RECORDER_IPS: Final = ("192.0.2.30", "192.0.2.31")
 _MAX_UNRECORDED_S: Final = 3.0
+_MAX_ACCOUNT_ERROR_S: Final = 2.0
 _TIMEOUT_S: Final = 30.0
 _CALLS_PER_SECOND: Final = 20
 _CALL_KINDS: Final = ("local", "incoming", "local", "mobile")
@@ -56,6 +59,8 @@ class _Trial:
         assert isinstance(parties.traffic, RecordedCalls)
         self._pair, self._parties, self._traffic, self._recorders = pair, parties, parties.traffic, recorders
         self._conversations: list[Conversation] = []
+        self._missed_s: dict[Conversation, float] = {}  # in the power failure
+        self._account_errors_s = [0.0]
         self.violations: list[Violation] = []
 
     def start(self, user_count: int) -> None:
@@ -133,8 +138,37 @@ class _Trial:
         self._run_step("the events", lambda: self._traffic.run_events(self._conversations), halves[0])
         faults = dict(self._list_faults())
         for index, (name, fault) in enumerate(faults.items()):
-            self._run_step(name, lambda fault=fault: self._parties.run_during(fault), halves[1 - index % 2])  # type: ignore[misc]
+            self._run_fault(name, fault, halves[1 - index % 2], halves[index % 2])
         return {"events": [*EVENTS], "faults": [*faults]}
+
+    def _run_fault(
+        self, name: str, fault: Callable[[], None], paused: list[Conversation], recorded: list[Conversation]
+    ) -> None:
+        """Inject a fault, and compare what the server counts as unrecorded with what the recorders have missed."""
+        before_s, started_at = self._read_unrecorded_s(recorded), time.monotonic()
+        self._run_step(name, lambda: self._parties.run_during(fault), paused)
+        period = started_at, time.monotonic()
+        self._parties.run_until(lambda: False, 2.0)  # so that the period ends before the latest packets
+        after_s, sessions = self._read_unrecorded_s(recorded), self._group_sessions()
+        for each in recorded:
+            missed_s = count_silence_s(_list_receptions(each, sessions[each]), period)
+            self._compare(name, each, after_s[each] - before_s[each], missed_s)
+
+    def _read_unrecorded_s(self, conversations: list[Conversation]) -> dict[Conversation, float]:
+        seconds = {}
+
+        def read() -> None:
+            for each in conversations:
+                status = self._pair.active_node.ctl("recording_status", dialog_id=each.call_id)
+                seconds[each] = status["seconds_unrecorded"]
+
+        self._parties.run_during(read)
+        return seconds
+
+    def _compare(self, step: str, conversation: Conversation, stated_s: float, missed_s: float) -> None:
+        self._account_errors_s.append(abs(stated_s - missed_s))
+        if self._account_errors_s[-1] > _MAX_ACCOUNT_ERROR_S:
+            self._fail(f"{step} cost {missed_s:.1f} s, but the server counts {stated_s:.1f} s", [conversation])
 
     def _list_faults(self) -> Iterator[tuple[str, Callable[[], None]]]:
         pair = self._pair
@@ -168,7 +202,7 @@ class _Trial:
         self._expect_audio("the power failure", self._conversations)
         period = started_at, time.monotonic()
         self._parties.run_until(lambda: False, 2.0)  # so that the period ends before the latest packets
-        seconds = {
+        seconds = self._missed_s = {
             each: count_silence_s(_list_receptions(each, sessions), period)
             for each, sessions in self._group_sessions().items()
         }
@@ -206,8 +240,15 @@ class _Trial:
         documents = {text for session in self._list_sessions() for text in session.documents} if schema else set()
         validator = import_module("xmlschema").XMLSchema(schema, allow="local") if schema else None
         self.violations += [Violation(str(x)) for text in documents if validator for x in validator.iter_errors(text)]
-        stated_s = [summary["seconds_unrecorded"] for summary in read_summaries().values()] or [0]
-        return {"calls": len(groups), "median_in_cdrs_s": round(median(stated_s), 2), "validated": len(documents)}
+        stated_s = {call_id: summary["seconds_unrecorded"] for call_id, summary in read_summaries().items()}
+        for each, missed_s in self._missed_s.items():
+            self._compare("the power failure", each, stated_s.get(each.call_id, 0), missed_s)
+        return {
+            "calls": len(groups),
+            "median_in_cdrs_s": round(median(stated_s.values() or [0]), 2),
+            "largest_account_error_s": round(max(self._account_errors_s), 2),
+            "validated": len(documents),
+        }
 
 
 def _list_receptions(conversation: Conversation, sessions: list[RecordingSession]) -> list[Reception]:
