@@ -255,6 +255,9 @@ class RecordingStep:
             return True
         streams, metadata = self._plan_streams(recorded, session), recorded.build_metadata()
         plan_digest = digest(*(f"{each.network} {each.family} ".encode() + each.suite for each in streams))
+        if state.subscribed_digest and not state.plan_digest:
+            # Release 1.2 has made them. They keep their tags, so that it can still pause them after a rollback.
+            return update_recording(call, partial(_put_plan_digest, plan_digest)) and await self._synchronize()
         if state.subscribed_digest and state.plan_digest != plan_digest:
             self._must_replace_subscriptions = True
             return await self._synchronize()
@@ -385,6 +388,10 @@ def is_subscribed(state: RecordingState) -> bool:
 def _mark_as_subscribed(subscribed_digest: bytes, unsent_streams: bytes, state: RecordingState) -> None:
     state.subscribed_digest = subscribed_digest
     state.unsent_streams = unsent_streams
+
+
+def _put_plan_digest(plan_digest: bytes, state: RecordingState) -> None:
+    state.plan_digest = plan_digest
 
 
 def _mark_as_ending_call(state: RecordingState) -> bool:

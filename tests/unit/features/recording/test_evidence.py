@@ -72,7 +72,7 @@ def test_recording_that_release_1_2_has_started_continues_without_a_gap(office):
     call.update(put_recording, state)
     assert office.read_status(calls[0])["seconds_unrecorded"] == 0
     office.restart_worker(), office.wait(2), office.assert_recorded(*calls)
-    assert office.finish(calls[0])[0]["seconds_unrecorded"] < 0.2
+    assert (len(office.recorders[0].invites), office.finish(calls[0])[0]["seconds_unrecorded"]) == (1, 0)
 
 
 def build_response(tag, received, sent, port=4000):
