@@ -269,7 +269,7 @@ class Recorder:
         elif state.failure_count < len(_RETRY_DELAYS_MS):
             delay_ms = _RETRY_DELAYS_MS[state.failure_count]
         else:
-            delay_ms = _FLAPPING_RETRY_DELAY_MS if state.subscribed_digest else _RETRY_DELAYS_MS[-1]
+            delay_ms = _FLAPPING_RETRY_DELAY_MS if answered_ms else _RETRY_DELAYS_MS[-1]
 
         def assign(stored: RecordingState) -> None:
             stored.leg_key, stored.retry_at_ms = b"", now_ms + delay_ms

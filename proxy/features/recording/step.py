@@ -60,6 +60,7 @@ class RecordingStep:
         self._relay_failures = 0
         self._relay_retry = (0, (b"", b""))  # the time, and the session to which it applies
         self._must_replace_subscriptions = False
+        self._were_replanned = False
         self._repair_count = 0  # since the subscriptions last worked
         self._next_repair_ms = 0
         self._has_warned = False
@@ -228,7 +229,7 @@ class RecordingStep:
             if not await subscriptions.end():
                 return False
         self._audio_check = None
-        self._must_replace_subscriptions = False
+        self._must_replace_subscriptions = self._were_replanned = False
 
         def forget(stored: RecordingState) -> None:
             stored.source_tags = stored.subscribed_digest = b""
@@ -258,7 +259,9 @@ class RecordingStep:
         if state.subscribed_digest and not state.plan_digest:
             # Release 1.2 has made them. They keep their tags, so that it can still pause them after a rollback.
             return update_recording(call, partial(_put_plan_digest, plan_digest)) and await self._synchronize()
-        if state.subscribed_digest and state.plan_digest != plan_digest:
+        # Subscriptions are remade in place for the next recorder's INVITE, so that failed attempts take no ports.
+        # rtpengine 13.5 then keeps their old interface, so they are replaced once a recorder has answered.
+        if state.source_tags and session and (state.plan_digest != plan_digest or self._were_replanned):
             self._must_replace_subscriptions = True
             return await self._synchronize()
         is_receiving = session is not None and sdp.is_receiving(session.recorder_sdp)
@@ -321,6 +324,7 @@ class RecordingStep:
             return not stored.wants_pause  # it has been confirmed, because there was no subscription
 
         self._offer = b""
+        self._were_replanned |= bool(recorded.state.source_tags) and recorded.state.plan_digest != plan_digest
         if not self._may_ask_relay(recorded) or not update_recording(recorded.call, assign):
             return False
         offers = await self._subscriptions(load_recording(recorded.call) or recorded.state).request(streams)
