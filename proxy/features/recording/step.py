@@ -61,6 +61,8 @@ class RecordingStep:
         self._relay_retry = (0, (b"", b""))  # the time, and the session to which it applies
         self._must_replace_subscriptions = False
         self._were_replanned = False
+        # The sessions whose relay has ignored the request for an address family, each with that family.
+        self._ignored_families: set[tuple[tuple[bytes, bytes], str]] = set()
         self._repair_count = 0  # since the subscriptions last worked
         self._next_repair_ms = 0
         self._has_warned = False
@@ -244,9 +246,12 @@ class RecordingStep:
         family = find_family(host) or "IP4"
         suites = sdp.list_agreed_suites(session.own_sdp if session else b"")
         is_encrypted = state.profile == b"srtp" or (not state.profile and recorded.is_encrypted)
+        suites = suites if is_encrypted else [b""] * len(suites)
         return [
-            StreamRequest(tag, recorded.list_unused_suites(end), network, family, suite if is_encrypted else b"")
-            for tag, end, suite in zip(recorded.source_tags, recorded.ends, suites, strict=True)
+            StreamRequest(tag, source_sdp, recorded.list_unused_suites(end), network, family, suite)
+            for tag, source_sdp, end, suite in zip(
+                recorded.source_tags, recorded.source_sdps, recorded.ends, suites, strict=True
+            )
         ]
 
     async def _subscribe(self, recorded: RecordedCall) -> bool:
@@ -311,7 +316,7 @@ class RecordingStep:
     async def _request_offer(
         self, recorded: RecordedCall, session: RecorderSession | None, streams: list[StreamRequest], plan_digest: bytes
     ) -> bool:
-        """Make subscriptions, or remake those that have no answer yet. Return False unless they yield an offer."""
+        """Make subscriptions, or remake those that have no answer yet. Return False after a failure."""
 
         def assign(stored: RecordingState) -> bool:
             if stored.relay_name and not stored.source_tags:
@@ -327,7 +332,14 @@ class RecordingStep:
         self._were_replanned |= bool(recorded.state.source_tags) and recorded.state.plan_digest != plan_digest
         if not self._may_ask_relay(recorded) or not update_recording(recorded.call, assign):
             return False
-        offers = await self._subscriptions(load_recording(recorded.call) or recorded.state).request(streams)
+        family, subscriptions = streams[0].family, self._subscriptions(load_recording(recorded.call) or recorded.state)
+        ignored_request = recorded.relay_session, family
+        publishes_first = ignored_request in self._ignored_families
+        offers = await subscriptions.request(streams, publishes_first)
+        if not publishes_first and any(find_family(sdp.find_address(each)) != family for each in offers):
+            self._ignored_families.add(ignored_request)
+            self._must_replace_subscriptions = True
+            return True
         first_codec = sdp.find_first_codec(session.own_sdp if session else recorded.source_sdps[1])
         self._offer = sdp.build_offer(offers, first_codec, recorded.secret_keys) if offers else b""
         if not self._offer:

@@ -31,6 +31,7 @@ class StreamRequest(NamedTuple):
     """What the subscription to one party is to be like."""
 
     source_tag: bytes
+    source_sdp: bytes
     unused_suites: list[bytes]  # the crypto suites that the party has offered in vain
     network: str  # the relay's interface; empty for its default
     family: str  # "IP4" or "IP6"
@@ -47,10 +48,16 @@ class Subscriptions:
         suffix = b" %d" % state.subscription_id if state.subscription_id else b""
         self.tags = [b"%b%d%b" % (SUBSCRIPTION_TAG_PREFIX, index + 1, suffix) for index in STREAM_INDEXES]
 
-    async def request(self, streams: Sequence[StreamRequest]) -> list[bytes]:
-        """Make the subscriptions, which send nothing yet. Return the relay's offers; empty if one is missing."""
+    async def request(self, streams: Sequence[StreamRequest], publishes_first: bool) -> list[bytes]:
+        """Make the subscriptions, which send nothing yet. Return the relay's offers; empty if one is missing.
+
+        `publishes_first` is for rtpengine 12.5, where a leg keeps the address family of its first command. Later
+        versions would add a second stream to such a leg.
+        """
         offers = []
         for index, stream in enumerate(streams):
+            if publishes_first and not await self._publish(index, stream._replace(suite=b""), stream.source_sdp):
+                return []
             offer = await self._subscribe(index, stream)
             if offer and (stream.suite or find_family(sdp.find_address(offer)) != stream.family):
                 offer = await self._publish(index, stream, offer)
