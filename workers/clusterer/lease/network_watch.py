@@ -109,6 +109,7 @@ class NetworkWatch:
             probes += self._open_last_resort_probes(local_addresses) if needs_last_resort else ()
         if not is_alone:
             self._last_resort_sources = None  # the neighbours may have changed by the next time
+            _close(self._last_resort_probes)
         elif local_addresses and not needs_last_resort:
             probes += self._address_probes
         self._has_usual_response = False

@@ -28,6 +28,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.health_problems import LeaseRank
 from workers.settings.sections import Config
 from workers.system.kernel_addresses import IpAddress
+from workers.system.kernel_routes import is_local_by_route
 
 _SLOW_PROBE_INTERVAL_MS: Final = 1_000  # of a virtual IP that does not respond, although its holder is in contact
 
@@ -64,6 +65,7 @@ class TagLease:
         self.verdict = VerdictTracker(now)
         self.rank = LeaseRank.ELIGIBLE if self.lease.is_active else LeaseRank.DENIED
         self.served_at = now  # when some node last seemed to serve the address
+        self._is_served_without_lease = is_local_by_route(self.address)  # it is never assigned, and has no fence
         self._alone_at = NEVER
         self._contested_since = NEVER
 
@@ -86,7 +88,8 @@ class TagLease:
             self._log.notice("lease acquired", tag=self.name)
             lease.epoch = self.cluster.activate_sharing_tag(self.name, now, wall_ms)
             self._contested_since = NEVER
-        if lease.find_holder(now) or seen.is_address_responding(now) or seen.is_peer_renewing_key(now):
+        has_holder = lease.find_holder(now) or seen.is_address_responding(now) or seen.is_peer_renewing_key(now)
+        if has_holder or self._is_served_without_lease:
             self.served_at = now
         self.rank = self._find_rank(now)
         return before != (self.cluster.sharing_tags.get(self.name), self.rank)
