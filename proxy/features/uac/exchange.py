@@ -15,7 +15,13 @@ from proxy.dialog.timer_negotiation import build_session_timer_headers
 from proxy.dialog.view import Party
 from proxy.features.uac.change import Change, LegState, Outcome, Result, Urgency
 from proxy.features.uac.dialog_client import DialogRequest, via_branch_hash_input
-from proxy.features.uac.glare import MAX_GLARE_RETRIES, MAX_GLARE_WAIT_S, URGENT_RETRY_DELAY_S, glare_delay_s
+from proxy.features.uac.glare import (
+    MAX_GLARE_RETRIES,
+    MAX_GLARE_WAIT_S,
+    MAX_NEXT_ATTEMPT_DELAY_S,
+    URGENT_RETRY_DELAY_S,
+    glare_delay_s,
+)
 from proxy.features.uac.sdp_path import SdpPath
 from proxy.sip.header_ids import ALLOW, MIN_SE
 from proxy.sip.headers import parse_expires
@@ -199,7 +205,9 @@ class Exchange(TimerOwner):
             change.path.roll_back(self._party)
         response = response if delay_s or response.status == 481 else self._first_rejection or response
         outcome = Outcome.BUSY if delay_s else Outcome.REJECTED
-        self._report(Result(outcome, response.status, response.reason, retry_after_s=delay_s))
+        self._report(
+            Result(outcome, response.status, response.reason, retry_after_s=min(delay_s, MAX_NEXT_ATTEMPT_DELAY_S))
+        )
 
     def _may_retry_at_once(self, rejection: Message) -> bool:
         """Return True if a call without audio need not wait out glare.

@@ -11,6 +11,8 @@ from proxy.sip.message import Message
 
 MAX_GLARE_RETRIES: Final = 5
 MAX_GLARE_WAIT_S: Final = 20  # in total; another party's 2xx may be waiting for its ACK, which is due within 32 s
+# The longest wait before a new attempt, whatever Retry-After says. A session may expire meanwhile, or a call be silent.
+MAX_NEXT_ATTEMPT_DELAY_S: Final = 5
 URGENT_RETRY_DELAY_S: Final = 0.02  # for `Urgency.RESTORES_AUDIO`, after this server has rejected the party's request
 
 

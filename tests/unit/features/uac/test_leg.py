@@ -94,6 +94,12 @@ def test_retry_after_is_honoured(call, value):
     assert call.outcomes == [Outcome.ACCEPTED]
 
 
+def test_long_retry_after_does_not_postpone_the_next_attempt_past_a_session_expiry(call):
+    call.modify(call.alice)
+    call.reply(call.alice, 500, "INVITE", headers="Retry-After: 120")
+    assert [(result.outcome, result.retry_after_s) for result in call.results] == [(Outcome.BUSY, 5)]
+
+
 def test_500_without_retry_after_is_retried_once(call):
     call.modify(call.alice)
     call.reply(call.alice, 500, "INVITE"), call.seconds_until_retry(call.alice)
