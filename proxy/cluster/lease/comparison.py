@@ -13,9 +13,10 @@ from proxy.cluster.lease.probes import ProbeHistory
 from proxy.cluster.lease.timing import CANDIDATE_SILENCE_MS, RENEWAL_INTERVAL_MS, STANDBY_LISTENING_MS
 
 _DOUBT_MS: Final = 1_000  # for how long a silent virtual IP is probed quickly, and makes both nodes check their links
-# A link is lossy if probes were missed so many separate times in each of two periods.
-_GAPS_FOR_PACKET_LOSS: Final = 3
-_PACKET_LOSS_PERIOD_MS: Final = 3_000
+# A link is lossy if probes were missed so many separate times within the period, and for longer than a burst.
+_GAPS_FOR_PACKET_LOSS: Final = 4
+_PACKET_LOSS_PERIOD_MS: Final = 6_000
+_BURST_MS: Final = 3_500
 
 
 def has_just_missed_probe(address_probes: ProbeHistory) -> bool:
@@ -25,7 +26,7 @@ def has_just_missed_probe(address_probes: ProbeHistory) -> bool:
 
 def has_recently_missed_probe(address_probes: ProbeHistory, now: int) -> bool:
     """Return True while both nodes should check their links, because a probe of the virtual IP was missed."""
-    return has_just_missed_probe(address_probes) or address_probes.count_gaps(now - _DOUBT_MS) > 0
+    return has_just_missed_probe(address_probes) or bool(address_probes.list_gap_times(now - _DOUBT_MS))
 
 
 def make_link_report(connectivity: Connectivity, address_probes: ProbeHistory, now: int) -> LinkReport:
@@ -63,11 +64,10 @@ def is_own_link_lossy(connectivity: Connectivity, peer: LinkReport, now: int) ->
 
 
 def _is_lossy(history: ProbeHistory, now: int) -> bool:
-    recent_count = history.count_gaps(now - _PACKET_LOSS_PERIOD_MS)
-    earlier_count = history.count_gaps(now - 2 * _PACKET_LOSS_PERIOD_MS) - recent_count
-    return min(recent_count, earlier_count) >= _GAPS_FOR_PACKET_LOSS
+    times = history.list_gap_times(now - _PACKET_LOSS_PERIOD_MS)
+    return len(times) >= _GAPS_FOR_PACKET_LOSS and times[-1] - times[0] > _BURST_MS
 
 
 def _count_own_gaps(connectivity: Connectivity, now: int) -> int:
     """Return the recent gaps in the router's ARP responses. It may limit the rate of its other responses."""
-    return connectivity.probes[Reach.LINK].count_gaps(now - 2 * _PACKET_LOSS_PERIOD_MS)
+    return len(connectivity.probes[Reach.LINK].list_gap_times(now - _PACKET_LOSS_PERIOD_MS))

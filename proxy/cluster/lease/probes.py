@@ -54,6 +54,6 @@ class ProbeHistory:
         del self._pending[:count]
         self.confirmed_at = max(self.confirmed_at, sent_at)
 
-    def count_gaps(self, since: int) -> int:
-        """Return how often a response has followed missed probes since a time."""
-        return sum(time >= since for time in self._gap_times)
+    def list_gap_times(self, since: int) -> list[int]:
+        """Return when a response has followed missed probes, from a time on."""
+        return [time for time in self._gap_times if time >= since]
