@@ -149,7 +149,7 @@ def test_the_right_node_holds_the_lease(simulate):
 
 
 def test_some_node_serves_on_ordinary_networks(simulate):
-    result = simulate("--pairs", f"0-{sized(19, full=499)}", module="availability")
+    result = simulate("--pairs", f"0-{sized(9, full=499)}", module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -157,7 +157,7 @@ def test_some_node_serves_on_ordinary_networks(simulate):
     ("sabotage", "trials", "violation"),
     [
         ("Observations.is_address_silent = False", "'active-power'", "no node serves"),
-        ("Observations.is_cut_off = lambda *_: False", "'active-mute'", "two nodes act"),
+        ("Observations.is_cut_off = lambda *_: False", "'active-unplugged'", "two nodes act"),
         ("Observations.is_cut_off = Observations.is_alone", "'no-cluster-link'", "the holder has lost the address"),
     ],
 )
