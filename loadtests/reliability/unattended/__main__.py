@@ -41,6 +41,7 @@ from loadtests.nodes.servers import ServerFailed
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.traffic import Call
+from loadtests.reliability.ledger.violations import Excuse, Kind, excuse_unreplicated_change
 from loadtests.reliability.unattended.events import PairEvents
 from loadtests.reliability.unattended.manual import Package
 from loadtests.reliability.unattended.pair import MachinePair
@@ -80,8 +81,11 @@ def _audit_calls(network: UserAgentEventLoop, pair: MachinePair) -> audit.AuditR
     def needed_missing_relay(call: Call) -> bool:
         return any(start <= at <= end for start, end in pair.outages for at in list_message_times(call))
 
-    files = pair.collect_cdr_files()
-    return audit.audit_traffic(network.traffic, files, was_unreplicated, needed_missing_relay, pair.silent_periods)
+    excuses = [
+        excuse_unreplicated_change(was_unreplicated),
+        Excuse("missing relay", frozenset({Kind.FAILED, Kind.SILENT}), needed_missing_relay),
+    ]
+    return audit.audit_traffic(network.traffic, audit.read_cdrs(pair.collect_cdr_files()), excuses, pair.silent_periods)
 
 
 def _place_calls(network: UserAgentEventLoop, pair: MachinePair, steps: Steps, args: argparse.Namespace) -> list[str]:
