@@ -47,7 +47,6 @@ cpdef bint is_dialog_tombstone(bytes encoded_dialog) noexcept
 cpdef bint _is_peer_record_newer(bytes remote, bytes local) except -1
 @cython.locals(remote_id="unsigned long long")
 cpdef bint _is_same_call(bytes remote, bytes local) except -1
-@cython.locals(p="const unsigned char *", q="const unsigned char *")
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
 cpdef int cdr_write_status(bytes encoded_dialog) except -1

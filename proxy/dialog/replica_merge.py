@@ -30,7 +30,8 @@ If both records belong to the same INVITE, these rules decide, in order:
 3. Version, owner and bytes decide, as in other tables.
 
 With anycast or in a split brain, two nodes may both have handled one INVITE. Their dialog IDs then
-have the same number and count as one call, and a ringing record wins over one without any response.
+have the same number. If their times agree too (call_identity.py), they count as one call, and a
+ringing record wins over one without any response.
 
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
 the loser's state for that leg. The same holds for a running transfer that only the loser knows.
@@ -43,6 +44,7 @@ from zlib import crc32
 
 import cython
 
+from proxy.dialog.call_identity import CallTimes, is_same_call
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.header import read_time_without_clock_jumps_ms
@@ -51,6 +53,7 @@ from proxy.dialog.layout import (
     CREATED_MS_OFFSET,
     DIALOG_ID_NODE_OFFSET,
     DIALOG_ID_OFFSET,
+    ENDED_MS_OFFSET,
     FLAG_CDR_WRITE_STARTED,
     FLAG_CDR_WRITTEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
@@ -133,7 +136,6 @@ STATE_DELETED = int(DialogState.DELETED)
 # how long a call that ends through a merge is kept, for late messages
 _ENDED_DIALOG_RETENTION_S = 5
 _DIALOG_TIMER_NEVER_DUE = NO_DEADLINE
-_INVITE_RETRANSMISSION_PERIOD_MS = 32_000  # 64*T1
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
 _CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
     (
@@ -222,26 +224,50 @@ def _is_same_call(remote: bytes, local: bytes) -> bool:
     remote_id = get_u64(remote, DIALOG_ID_OFFSET)
     if remote_id != get_u64(local, DIALOG_ID_OFFSET):
         return False
-    return remote[DIALOG_ID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(local)
+    if not remote[DIALOG_ID_OFFSET + 7] & 0x80 and read_dialog_id(remote) != read_dialog_id(local):
+        return False
+    if get_u64(remote, CREATED_MS_OFFSET) == get_u64(local, CREATED_MS_OFFSET):
+        return True
+    return is_same_call(_read_call_times(remote), _read_call_times(local))
+
+
+def _read_call_times(record: bytes) -> CallTimes:
+    has_hung_up = (
+        record[STATE_OFFSET] == STATE_DELETED
+        and get_u64(record, ANSWERED_MS_OFFSET) > 0
+        and not get_u32(record, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT
+    )
+    return CallTimes(get_u64(record, CREATED_MS_OFFSET), get_u64(record, ENDED_MS_OFFSET) if has_hung_up else 0)
+
+
+def _is_routed_by_two_nodes(first: bytes, second: bytes) -> bool:
+    """Return True if two nodes have each created a record for one INVITE, as its branch, CSeq and times show."""
+    return (
+        get_u32(first, INVITE_BRANCH_HASH_OFFSET) != 0
+        and get_u16(first, DIALOG_ID_NODE_OFFSET) != get_u16(second, DIALOG_ID_NODE_OFFSET)
+        and get_u32(first, INVITE_BRANCH_HASH_OFFSET) == get_u32(second, INVITE_BRANCH_HASH_OFFSET)
+        and get_u32(first, INVITE_CSEQ_OFFSET) == get_u32(second, INVITE_CSEQ_OFFSET)
+        and is_same_call(_read_call_times(first), _read_call_times(second))
+    )
+
+
+def displaces_unbilled_call(merged: bytes, previous: bytes) -> bool:
+    """Return True if a merge replaces the record of an answered call that has no CDR yet by that of another call.
+
+    That happens if a caller repeats a Call-ID and tag at a node that has not received the first call.
+    """
+    if not get_u64(previous, ANSWERED_MS_OFFSET) or cdr_write_status(previous):
+        return False
+    return not _is_same_call(merged, previous) and not _is_routed_by_two_nodes(merged, previous)
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
     """Return True if two nodes have each created a dialog record for the same INVITE, and the record
     `answered` has better proof of an answer.
-
-    The INVITE is recognised by its Via branch and CSeq. The record `other` must have been created
-    no later than a retransmission of that INVITE could arrive.
     """
-    p, q = answered, other
     if confidence_that_call_was_answered(answered) <= confidence_that_call_was_answered(other):
         return False
-    return (
-        get_u32(p, INVITE_BRANCH_HASH_OFFSET) != 0
-        and get_u16(p, DIALOG_ID_NODE_OFFSET) != get_u16(q, DIALOG_ID_NODE_OFFSET)
-        and get_u32(p, INVITE_BRANCH_HASH_OFFSET) == get_u32(q, INVITE_BRANCH_HASH_OFFSET)
-        and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
-        and get_u64(q, CREATED_MS_OFFSET) < get_u64(p, CREATED_MS_OFFSET) + _INVITE_RETRANSMISSION_PERIOD_MS
-    )
+    return _is_routed_by_two_nodes(answered, other)
 
 
 def cdr_write_status(encoded_dialog: bytes) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import cython
 
+from proxy.dialog.call_identity import MAX_START_DIFFERENCE_MS
 from proxy.dialog.deferred_messages import (
     MAX_DIALOG_TABLE_FILL_FRACTION,
     apply_deferred_message_to_dialog,
@@ -220,6 +221,8 @@ class DialogSweep:
         early_cutoff = cutoff_version
         if self.is_dialog_table_nearly_full:
             early_cutoff = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * _VERSION_CLOCK_TICKS_PER_SECOND)
+        # While its tombstone exists, a call's ID is not given to a call that repeats its identifiers.
+        keeps_ids = store.rules.is_anycast_cluster and not self.is_dialog_table_nearly_full
         has_capacity = table.count < MAX_DIALOG_TABLE_FILL_FRACTION * table.usable_capacity
         rows, self.tombstone_cursor = scan_inactive_records(table, self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
@@ -228,6 +231,8 @@ class DialogSweep:
                 continue
             version = dialog_record_version(scanned_payload)
             if version >= early_cutoff:
+                continue
+            if keeps_ids and store.wall_ms <= read_created_ms(scanned_payload) + MAX_START_DIFFERENCE_MS:
                 continue
             is_needed = version >= replicated_version and (
                 is_deferred_message_record(scanned_payload)

@@ -25,7 +25,9 @@ from proxy.dialog.deferred_messages import (
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
+    BYE_PENDING_FLAGS,
     CREATED_MS_OFFSET,
+    DIALOG_ID_OFFSET,
     ENDED_MS_OFFSET,
     FLAG_CANCELLED,
     FLAG_CDR_WRITE_STARTED,
@@ -74,7 +76,6 @@ _U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_RECORD_WRITE_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
 _RETRANSMISSION_WINDOW_MS = 32_000
-_SHARED_ID_PERIOD_S = 3_600  # an INVITE that is replayed during a later failover gets another ID
 ANY_DIALOG_ID_FIELD = b"any_did"  # set if the parties may use the Record-Route of a failed node
 
 
@@ -126,6 +127,8 @@ class DialogTracker:
                     is_rekeyed, cas_token = True, 0  # a live call must never be overwritten
                 elif get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
+                elif get_u32(payload, FLAGS_OFFSET) & BYE_PENDING_FLAGS:
+                    is_rekeyed, cas_token = True, 0  # the response to our BYE must find the call under its key
                 elif self._move_ended_dialog_to_new_key(key, payload, cas_token):
                     cas_token = 0
                 else:
@@ -149,16 +152,22 @@ class DialogTracker:
 
         With anycast, and just after the loss of a peer, that peer may route a retransmission without
         this record. Both nodes then derive the ID from the INVITE, so that their records and CDRs merge.
-        A pair does so only briefly, because the CDR of a replayed INVITE must not merge with the first.
+
+        A caller can repeat the INVITE's identifiers in another call. That call gets an ID of its own while the
+        first one has a record. After that, their times tell them apart (call_identity.py).
         """
         store = self.store
         did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
+        if not store.rules.is_anycast_cluster and not (
+            store.rules.replicated and is_new_call_id and store.has_just_lost_peer()
+        ):
+            return did
         seed = branch_hash ^ invite.cseq
-        if not store.rules.is_anycast_cluster:
-            if not (store.rules.replicated and is_new_call_id and store.has_just_lost_peer()):
-                return did
-            seed ^= store.wall // _SHARED_ID_PERIOD_S
-        return cluster_wide_dialog_id(did, mix64(fnv1a(invite.call_id, seed)) & _U32_MASK)
+        shared_id = cluster_wide_dialog_id(did, mix64(fnv1a(invite.call_id, seed)) & _U32_MASK)
+        if shared_id is did or _is_id_in_use(store, dialog_key(invite.call_id, invite.from_tag), shared_id):
+            return did
+        # The nodes share only the number. The time as the epoch keeps the CDR's `did` unique.
+        return shared_id[:8] + store.wall.to_bytes(4, "little") + shared_id[12:]
 
     def match_dialog(self, message: Message, dialog_id: bytes = EMPTY_BYTES) -> Dialog | None:
         """Return the dialog and leg that an in-dialog message belongs to, or None.
@@ -328,6 +337,9 @@ class DialogTracker:
             current, dialog = dialog, self.get_dialog(key + b"\0" + dialog_id)
             if dialog is None and current is not None and current.get_optional_field(ANY_DIALOG_ID_FIELD):
                 dialog = current
+        elif dialog_id and dialog is not None and self.store.rules.replicated and not dialog.find_party(callee_tag):
+            # In a split cluster, two calls with repeated identifiers can get the same ID.
+            dialog = self.get_dialog(key + b"\0" + dialog_id) or dialog
         return dialog if dialog is not None and dialog.select_sender(callee_tag, from_caller) else None
 
     def _move_ended_dialog_to_new_key(self, key: bytes, encoded_dialog: bytes, cas_token: int) -> bool:
@@ -343,6 +355,15 @@ class DialogTracker:
         store = self.store
         is_stored = store.commit_record(key + b"\0" + format_dialog_id(encoded_dialog), 0, encoded_dialog)
         return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, cas_token)
+
+
+def _is_id_in_use(store: DialogStore, key: bytes, dialog_id: bytes) -> bool:
+    """Return True if a record with the Call-ID and tag in `key` has the number of this dialog ID."""
+    did = format_dialog_id(bytes(DIALOG_ID_OFFSET) + dialog_id)
+    record = store.read_record(key)[0]
+    if record is not None and format_dialog_id(record) == did:
+        return True
+    return store.table.read(key + b"\0" + did) is not None
 
 
 def _creation_time_for_replacement(old_record: bytes, dialog_id: bytes, now_ms: int) -> int:

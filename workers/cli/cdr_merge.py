@@ -9,14 +9,16 @@ import codecs
 import os
 import sqlite3
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, TextIO
 
 import orjson
 
-from proxy.dialog.duplicate_cdrs import CdrFields, call_key_of_cdr, rank_duplicate_cdr
+from proxy.dialog.duplicate_cdrs import CdrFields, CdrSummary, DistinctCalls, summarize_cdr
 from proxy.errors import SipherdError
 from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, CdrReader, UnreadableCdrLine
 from workers.system.terminal_json import terminal_safe_json
@@ -24,13 +26,10 @@ from workers.system.terminal_json import terminal_safe_json
 _MAX_PROBLEMS_SHOWN: Final = 20  # per file
 _STANDARD_INPUT: Final = "-"
 # Among CDRs of equal rank, the longer line wins, because it has more fields filled in.
-_SELECT_DEDUPLICATED_CDRS_SQL: Final = """
-    SELECT line, versions FROM (
-        SELECT line, ended, call, count(*) OVER (PARTITION BY call) AS versions, row_number()
-            OVER (PARTITION BY call ORDER BY rank DESC, length(line) DESC, line) AS place
-        FROM (SELECT DISTINCT * FROM cdrs)
-    ) WHERE place = 1 ORDER BY ended, call
+_SELECT_BY_KEY_AND_RANK_SQL: Final = """
+    SELECT DISTINCT call, rank, start_ms, ended, line FROM cdrs ORDER BY call, rank DESC, length(line) DESC, line
 """
+_Row = tuple[str, int, int, float, bytes]  # a `CdrSummary`, the end and the line
 
 
 class CdrMerger:
@@ -47,6 +46,7 @@ class CdrMerger:
         self._encoding = encoding
         self._diagnostics_stream = messages
         self._input_cdr_count = 0
+        self._superseded_count = 0
         self._problem_count = 0  # in the current file
         self.has_read_all_cdrs = True  # False if a CDR may have been skipped
 
@@ -60,19 +60,31 @@ class CdrMerger:
     def _sort(self, files: list[str]) -> Iterator[bytes]:
         with closing(sqlite3.connect("")) as database:
             database.execute("PRAGMA journal_mode = OFF")
-            database.execute("CREATE TABLE cdrs (call, rank, ended, line)")
+            database.execute("CREATE TABLE cdrs (call, rank, start_ms, ended, line)")
+            database.execute("CREATE TABLE best (ended, call, line)")
             for name in files:
-                database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?)", self._read_rows(name))
-            calls = superseded = 0
-            for line, versions in database.execute(_SELECT_DEDUPLICATED_CDRS_SQL):
+                database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?, ?)", self._read_rows(name))
+            best_rows = self._drop_superseded(database.execute(_SELECT_BY_KEY_AND_RANK_SQL))
+            calls = database.executemany("INSERT INTO best VALUES (?, ?, ?)", best_rows).rowcount
+            database.execute("DROP TABLE cdrs")
+            for (line,) in database.execute("SELECT line FROM best ORDER BY ended, call, line"):
                 yield line + b"\n"
-                calls += 1
-                superseded += versions - 1
+        superseded = self._superseded_count
         duplicates = self._input_cdr_count - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
         print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
 
-    def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
+    def _drop_superseded(self, rows: Iterable[_Row]) -> Iterator[tuple[float, str, bytes]]:
+        """Yield the best CDR of each call, from rows that are ordered by key and then by descending rank."""
+        for _, rows_of_key in groupby(rows, itemgetter(0)):
+            calls = DistinctCalls()
+            for call_key, rank, start_ms, ended, line in rows_of_key:
+                if calls.add(CdrSummary(call_key, rank, start_ms)):
+                    yield ended, call_key, line
+                else:
+                    self._superseded_count += 1
+
+    def _read_rows(self, name: str) -> Iterator[_Row]:
         self._problem_count = 0
         report = partial(self._report_problem, name)
         try:
@@ -85,7 +97,7 @@ class CdrMerger:
                         continue
                     self._input_cdr_count += 1
                     self._on_cdr(cdr)
-                    yield (call_key_of_cdr(cdr), rank_duplicate_cdr(cdr), float(cdr.get("end") or 0), line)
+                    yield (*summarize_cdr(cdr), float(cdr.get("end") or 0), line)
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
 

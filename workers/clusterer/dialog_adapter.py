@@ -7,7 +7,14 @@ from collections.abc import Callable
 import cython
 
 from proxy.dialog.fields import list_profile_keys
-from proxy.dialog.header import count_profiles, has_flag, read_created_ms, read_next_check_s, read_state
+from proxy.dialog.header import (
+    count_profiles,
+    has_flag,
+    read_created_ms,
+    read_creator_node,
+    read_next_check_s,
+    read_state,
+)
 from proxy.dialog.layout import (
     FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
     NO_DEADLINE,
@@ -15,8 +22,14 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id, read_dialog_string
-from proxy.dialog.replica_merge import DialogCodec
+from proxy.dialog.record import (
+    format_dialog_id,
+    is_record_well_formed,
+    packed_early_and_active_count,
+    read_dialog_id,
+    read_dialog_string,
+)
+from proxy.dialog.replica_merge import DialogCodec, displaces_unbilled_call
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
 from proxy.errors import LockTimeout, ShmError, TableFull
@@ -81,6 +94,8 @@ class DialogReplicationAdapter(TableReplicationAdapter):
             return False  # the tombstone counts as a local change, and is sent to the peer
         if previous_record is None or not is_record_well_formed(previous_record):
             previous_record = _EMPTY_RECORD
+        elif self._is_own_call_displaced(previous_record, merged_record):
+            return self._move_aside(key, cas_token, previous_record)
         if _profile_membership_key(previous_record) == _profile_membership_key(merged_record):
             return self.table.commit(key, cas_token, merged_record, next_check_at, gauge_increment)
         old_memberships, new_memberships = (
@@ -94,6 +109,25 @@ class DialogReplicationAdapter(TableReplicationAdapter):
             old_memberships if is_done else new_memberships, new_memberships if is_done else old_memberships, now
         )
         return is_done
+
+    def _is_own_call_displaced(self, previous: bytes, merged: bytes) -> bool:
+        if read_creator_node(previous) != self._node or read_creator_node(merged) == self._node:
+            return False
+        return displaces_unbilled_call(merged, previous)
+
+    def _move_aside(self, key: bytes, cas_token: int, record: bytes) -> bool:
+        """Move a call to the key with its dialog ID. Return False, so that the peer's record is merged again.
+
+        Its old key is freed without a tombstone, because the peer's record replaces that copy on every node.
+        """
+        new_key = key + b"\0" + format_dialog_id(record)
+        gauge_increment = packed_early_and_active_count(read_state(record))
+        is_copied = self.table.commit(new_key, 0, record, read_next_check_s(record), gauge_increment)
+        if self.table.commit(key, cas_token, None, 0, 0):
+            memberships, now = self._profile_memberships(record), wall_ms() // 1_000
+            self._leave_profiles(memberships, [], now)
+            self._join_profiles(memberships if is_copied else [], [], self.table.hash_key(new_key), now)
+        return False
 
     def _is_stale_call(self, key: bytes, body: bytes) -> bool:
         """Return True if a dialog that a peer has sent, and that has no record on this node,

@@ -6,6 +6,9 @@ dialog ID. The extra table `sipherd_cdr_index` therefore records how to find the
 It also records a precedence value for the CDR, which decides which of two CDRs for one call is kept
 (see proxy/dialog/duplicate_cdrs.py).
 
+An entry's ID is a hash of the call's key. A caller can repeat that key (proxy/dialog/call_identity.py), so each further
+call with it has half the hash plus the second of its start as its ID.
+
 If two nodes insert the same call at the same moment, one transaction violates the index's primary
 key and is retried.
 """
@@ -14,18 +17,20 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, Table, delete, insert, literal, select
+from sqlalchemy import ColumnElement, Connection, Table, delete, insert, literal, select, update
 
-from proxy.dialog.duplicate_cdrs import CdrFields, call_key_of_cdr, rank_duplicate_cdr
+from proxy.dialog.call_identity import MAX_START_DIFFERENCE_MS, is_same_call
+from proxy.dialog.duplicate_cdrs import CdrFields, CdrSummary, end_ms_of_rank, select_best_cdrs, summarize_cdr
 from proxy.storage import schema
 
 CDR_INDEX_RETENTION_S: Final = 7 * 86_400
 _COLUMNS_IDENTIFYING_A_CDR: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
+_START_FIELD: Final = "start_ms"  # in `row_key`, beside the columns; earlier versions did not write it
 _cdr_index_table: Final = schema.cdr_index_table
 _RowIdentity = tuple[str, ...]
 
@@ -47,6 +52,21 @@ class CdrRow(NamedTuple):
     values: dict[str, Any]
 
 
+class _Entry(NamedTuple):
+    """An entry of the index."""
+
+    id: int
+    rank: int
+    start_ms: int | None
+    table_name: str
+    values: dict[str, Any]  # those that identify the row
+
+    def has_call_of(self, cdr: CdrSummary) -> bool:
+        """Return True if a CDR with this entry's key is of the same call. An unknown start is assumed to fit."""
+        start_ms = min(cdr.start_ms, end_ms_of_rank(self.rank)) if self.start_ms is None else self.start_ms
+        return is_same_call(cdr.times, CdrSummary(cdr.call_key, self.rank, start_ms).times)
+
+
 def select_new_rows(
     connection: Connection, tables: Mapping[str, Table], rows: list[CdrRow], check: DuplicateCheck
 ) -> list[CdrRow]:
@@ -55,32 +75,68 @@ def select_new_rows(
     """
     if check is DuplicateCheck.NONE or not rows:
         return rows
-    best_by_call: dict[int, CdrRow] = {}
-    for row in rows:
-        call = _call_identity_hash(row.cdr)
-        if call not in best_by_call or rank_duplicate_cdr(row.cdr) > rank_duplicate_cdr(best_by_call[call].cdr):
-            best_by_call[call] = row
     _cdr_index_table.create(connection, checkfirst=True)
+    row_by_id, entries = _assign_index_ids(connection, [rows[i] for i in select_best_cdrs(row.cdr for row in rows)])
     existing = Counter[_RowIdentity]() if check is DuplicateCheck.INDEX else _count_rows(connection, tables, rows)
-    unindexed = existing - _count_indexed_rows(connection, best_by_call) if existing else existing.copy()
-    for stored in connection.execute(select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best_by_call))).all():
-        table_name, values = orjson.loads(stored.row_key)
+    unindexed = existing - _count_indexed_rows(connection, row_by_id) if existing else existing.copy()
+    for stored in entries:
+        table_name, values = stored.table_name, stored.values
         is_lost = check is DuplicateCheck.ROWS and "callid" in values and not _take_row(existing, table_name, values)
-        if not is_lost and rank_duplicate_cdr(best_by_call[stored.id].cdr) <= stored.cdr_rank:
-            del best_by_call[stored.id]
+        if not is_lost and summarize_cdr(row_by_id[stored.id].cdr).rank <= stored.rank:
+            del row_by_id[stored.id]
             continue
         if not is_lost:
             _delete_one_row(connection, tables[table_name], values)
         connection.execute(delete(_cdr_index_table).where(_cdr_index_table.c.id == stored.id))
-    if best_by_call:
-        entries = [_index_entry(call, row) for call, row in best_by_call.items()]
-        connection.execute(insert(_cdr_index_table), entries)
+    if row_by_id:
+        new_entries = [_index_entry(entry_id, row) for entry_id, row in row_by_id.items()]
+        connection.execute(insert(_cdr_index_table), new_entries)
         # by the oldest of the batch, because one node's clock may have been far ahead
-        cutoff = min(entry["ended_at"] for entry in entries) - CDR_INDEX_RETENTION_S
+        cutoff = min(entry["ended_at"] for entry in new_entries) - CDR_INDEX_RETENTION_S
         connection.execute(delete(_cdr_index_table).where(_cdr_index_table.c.ended_at < max(cutoff, 0)))
-    return [
-        row for row in best_by_call.values() if not (unindexed and _take_row(unindexed, row.table_name, row.values))
-    ]
+    return [row for row in row_by_id.values() if not (unindexed and _take_row(unindexed, row.table_name, row.values))]
+
+
+def _assign_index_ids(connection: Connection, rows: list[CdrRow]) -> tuple[dict[int, CdrRow], list[_Entry]]:
+    """Return rows of different calls by their IDs in the index, and the entries that already have those calls."""
+    cdrs = [summarize_cdr(row.cdr) for row in rows]
+    first_entries = _read_entries(connection, _cdr_index_table.c.id.in_({_hash_call_key(cdr) for cdr in cdrs}))
+    first_by_id = {entry.id: entry for entry in first_entries}
+    row_by_id: dict[int, CdrRow] = {}
+    matches: list[_Entry] = []
+    for row, cdr in zip(rows, cdrs, strict=True):
+        entry_id = _hash_call_key(cdr)
+        match = first_by_id.get(entry_id)
+        if entry_id in row_by_id or (match is not None and not match.has_call_of(cdr)):
+            _postpone_expiry(connection, entry_id, int(row.cdr["end"]))
+            entry_id, match = _locate_repeated_key(connection, cdr, row_by_id)
+        row_by_id[entry_id] = row
+        if match is not None:
+            matches.append(match)
+    return row_by_id, matches
+
+
+def _locate_repeated_key(connection: Connection, cdr: CdrSummary, taken: Container[int]) -> tuple[int, _Entry | None]:
+    """Return the ID of a call whose key an earlier call has used, and its entry if the index has one."""
+    entry_id, span_s = _hash_call_key(cdr) // 2 + cdr.start_ms // 1_000, MAX_START_DIFFERENCE_MS // 1_000 + 1
+    nearby = _read_entries(connection, _cdr_index_table.c.id.between(entry_id - span_s, entry_id + span_s))
+    match = next((entry for entry in nearby if entry.id not in taken and entry.has_call_of(cdr)), None)
+    return entry_id if match is None else match.id, match
+
+
+def _postpone_expiry(connection: Connection, entry_id: int, ended_at: int) -> None:
+    """Keep the first entry of a key as long as the later ones, because only it leads to them."""
+    columns = _cdr_index_table.c
+    is_older = (columns.id == entry_id) & (columns.ended_at < ended_at)
+    connection.execute(update(_cdr_index_table).where(is_older).values(ended_at=ended_at))
+
+
+def _read_entries(connection: Connection, condition: ColumnElement[bool]) -> list[_Entry]:
+    entries = []
+    for stored in connection.execute(select(_cdr_index_table).where(condition)):
+        table_name, values = orjson.loads(stored.row_key)
+        entries.append(_Entry(stored.id, stored.cdr_rank, values.pop(_START_FIELD, None), table_name, values))
+    return entries
 
 
 def _row_identity(table_name: str, values: Mapping[Any, Any]) -> _RowIdentity:
@@ -116,17 +172,18 @@ def _count_indexed_rows(connection: Connection, row_by_call: Mapping[int, CdrRow
     return Counter(_row_identity(*orjson.loads(key)) for key in connection.execute(query).scalars())
 
 
-def _call_identity_hash(cdr: CdrFields) -> int:
-    digest = blake2b(call_key_of_cdr(cdr).encode(), digest_size=8).digest()
+def _hash_call_key(cdr: CdrSummary) -> int:
+    digest = blake2b(cdr.call_key.encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 
-def _index_entry(call_hash: int, row: CdrRow) -> dict[str, Any]:
+def _index_entry(entry_id: int, row: CdrRow) -> dict[str, Any]:
+    cdr = summarize_cdr(row.cdr)
     key = {name: row.values[name] for name in _COLUMNS_IDENTIFYING_A_CDR if name in row.values}
     return {
-        "id": call_hash,
-        "cdr_rank": rank_duplicate_cdr(row.cdr),
-        "row_key": orjson.dumps([row.table_name, key]).decode(),
+        "id": entry_id,
+        "cdr_rank": cdr.rank,
+        "row_key": orjson.dumps([row.table_name, {**key, _START_FIELD: cdr.start_ms}]).decode(),
         "ended_at": int(row.cdr["end"]),
     }
 

@@ -8,8 +8,9 @@ policy of docs/provider.md. Each scenario runs with each party at each site or n
 of the layout, and after its repair. What the parties saw must agree with the CDRs, and they must hear each other
 through the nodes' rtpengines. The report has the longest silence of a plain call for each fault.
 
-The scenarios form four groups: `features`; `states`, plain calls that the fault meets in each state; `messages`,
-transactions that span anycast nodes; and `traffic`, which begins during the fault.
+The scenarios form five groups: `features`; `states`, plain calls that the fault meets in each state; `messages`,
+transactions that span anycast nodes; `traffic`, which begins during the fault; and `fraud`, calls that repeat the
+identifiers of earlier ones.
 
 With --manager, keepalived or Pacemaker moves the virtual IP, with the shipped files. Each of its faults gets new
 hosts, and the report has the longest time for which each site did not respond to OPTIONS.

@@ -189,8 +189,8 @@ class Case:
         """Require that exactly one node writes a CDR for a call, and that it has this ending."""
         self._endings[caller.call_id] = reason, code
 
-    def find_billing_errors(self, cdrs: Sequence[Cdr]) -> Iterator[str]:
-        """Yield the differences between the calls and the nodes' CDRs."""
+    def find_billing_errors(self, cdrs: Sequence[Cdr], merged: Sequence[Cdr]) -> Iterator[str]:
+        """Yield the differences between the calls and the nodes' CDRs, of which `sipherd cdr merge` keeps `merged`."""
         for call_id, ending in self._endings.items():
             if (endings := [(cdr["reason"], cdr["code"]) for cdr in cdrs if cdr["call_id"] == call_id]) != [ending]:
                 yield f"the CDRs say {endings}, not {ending}"
@@ -199,6 +199,8 @@ class Case:
             if len(found) != 1:
                 yield f"{len(found)} CDRs for the call to {leg.agent.role}: {found}"
                 continue
+            if found[0] not in merged:
+                yield f"the merge drops the CDR of the call to {leg.agent.role}"
             cdr, seconds = found[0], leg.ended_at - leg.final_response_at
             wanted: dict[str, Any] = {"code": 200, "destination": "{}:{}".format(*leg.agent.address)}
             if payer is not None:

@@ -9,12 +9,13 @@ from itertools import product
 from typing import Final
 
 from loadtests.phones.wire import T2
-from loadtests.reliability.layouts import anycast_messages, call_states, scenarios, traffic
+from loadtests.reliability.layouts import anycast_messages, call_states, fraud, scenarios, traffic
 from loadtests.reliability.layouts.case import REPLICATION_S, Case
 from loadtests.reliability.layouts.definitions import LAYOUTS, Layout
 from loadtests.reliability.layouts.deployment import Deployment, Failure, Sleep, expect
 from loadtests.reliability.layouts.faults import FAULTS, Fault
 from loadtests.reliability.layouts.scenarios import Scenario
+from loadtests.reliability.ledger.audit import merge_cdrs
 
 _WAVE_TIMEOUT_S: Final = 400.0
 _CDR_DELAY_S: Final = 8.0
@@ -22,11 +23,14 @@ _CASE_INTERVAL_S: Final = 0.05
 _LAST_STEP_S: Final = 0.2  # until each case has begun its last step before the fault
 _LAST_MOMENT_S: Final = 0.3  # enough for replication, but too short for a retransmission
 _SILENCE_ATTEMPTS: Final = 5  # a transaction lives for 32 s
+# By state. Replays take a minute to prepare, and ringing calls cannot wait long for the others.
+_START_ORDER: Final = {"replays": -1, "call setup": 1, "push": 1}
 _GROUPS: Final = {
     "features": scenarios.SCENARIOS,
     "states": call_states.SCENARIOS,
     "messages": anycast_messages.SCENARIOS,
     "traffic": traffic.SCENARIOS,
+    "fraud": fraud.SCENARIOS,
 }
 _SCENARIOS: Final = {name: scenario for group in _GROUPS.values() for name, scenario in group.items()}
 
@@ -122,8 +126,7 @@ class Matrix:
 
     async def _start_wave(self, title: str, fault: str = "") -> dict[Case, Scenario]:
         wave = {}
-        # ringing calls start last, because they cannot wait long for the others
-        for name, scenario in sorted(self._scenarios.items(), key=lambda x: x[1].state in ("call setup", "push")):
+        for name, scenario in sorted(self._scenarios.items(), key=lambda item: _START_ORDER.get(item[1].state, 0)):
             for places in self._list_placements(scenario, fault) * self._options.repeat:
                 case = Case(f"{name} at {places} {title}", self._deployment, places, fault)
                 case.phones_retransmit = bool(fault) or not self._options.strict
@@ -131,7 +134,7 @@ class Matrix:
                 self.cases.append(case)
                 self._deployment.spawn(self._run_case(scenario, case))
                 await Sleep(_CASE_INTERVAL_S)
-            if scenario.state in ("user", "pings") and fault:
+            if scenario.state in ("user", "pings", "replays") and fault:
                 await _wait_for_checkpoints(wave)
         return wave
 
@@ -174,8 +177,11 @@ class Matrix:
     def list_problems(self) -> Iterator[str]:
         """Yield what went wrong, and print the traces if they were requested."""
         deployment, cdrs = self._deployment, self._deployment.read_cdrs()
+        merged = merge_cdrs(cdrs)
+        if len({cdr["did"] for cdr in merged}) < len(merged):
+            yield f"{deployment.layout.name}: two calls have the same did"
         for case in self.cases:
-            for problem in case.problems or case.find_billing_errors(cdrs):
+            for problem in case.problems or case.find_billing_errors(cdrs, merged):
                 yield f"{deployment.layout.name}: {case.name}: {problem}"
                 if self._options.trace:
                     self._print_trace(case)

@@ -51,6 +51,7 @@ class Leg:
     habit: Habit = Habit.NONE
     is_reinviting: bool = False
     invite: Transaction | None = None
+    invite_branches: dict[int, str] = field(default_factory=dict)  # of the initial INVITEs, by CSeq number
     audio: AudioStream | None = None
     on_event: Callable[[str], object] = lambda _: None
 
@@ -171,7 +172,25 @@ class UserAgent:
     def dial(self, number: str, host: str, headers: str = "", habit: Habit = Habit.NONE) -> Leg:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
-        self._legs[leg.call_id, leg.local_tag], leg.habit = leg, habit
+        leg.habit = habit
+        return self._send_invite(leg, headers)
+
+    def replay(self, earlier: Leg, number: str, host: str) -> Leg:
+        """Call with the Call-ID, From tag, branches and CSeq numbers of an earlier call, as a dishonest caller may."""
+        leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
+        leg.call_id, leg.from_header = earlier.call_id, earlier.from_header
+        leg.invite_branches = earlier.invite_branches
+        return self._send_invite(leg, "")
+
+    def forget_invites(self, call_id: str) -> None:
+        """Drop the server transactions of a call's INVITEs, as happens 64*T1 after their responses."""
+        for key, transaction in [*self._server_transactions.items()]:
+            if (transaction.request.method, transaction.request.get("call-id")) == ("INVITE", call_id):
+                del self._server_transactions[key]
+                self._invite_transactions.pop(_invite_key(transaction.request), None)
+
+    def _send_invite(self, leg: Leg, headers: str) -> Leg:
+        self._legs[leg.call_id, leg.local_tag] = leg
         self._open_audio(leg)
         self.send_request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
@@ -257,9 +276,12 @@ class UserAgent:
         route = "".join(f"Route: {item}\r\n" for item in leg.route_set)
         contact = "" if method in ("ACK", "BYE") else self._contact
         body = _build_final_headers_and_body(leg.sdp if method == "INVITE" else "", self.allow_header)
+        branch = self._new_unique_id()
+        if method == "INVITE" and not leg.invite_final_status:
+            branch = leg.invite_branches.setdefault(cseq, branch)
         return (
             f"{method} {leg.remote_target} SIP/2.0\r\n"
-            f"Via: SIP/2.0/{self.transport.upper()} {self._hostport};branch=z9hG4bK{self._new_unique_id()};rport\r\n"
+            f"Via: SIP/2.0/{self.transport.upper()} {self._hostport};branch=z9hG4bK{branch};rport\r\n"
             f"Max-Forwards: 70\r\n{route}From: {leg.from_header}\r\nTo: {leg.to_header}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
             f"{contact}{headers}{body}"

@@ -15,7 +15,7 @@ from loadtests.reliability.ledger.cdr_audit import PING_INTERVAL_S, Cdr, Course,
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from loadtests.reliability.ledger.violations import Excuse, Kind, Violation, apply_excuses
-from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
+from proxy.dialog.duplicate_cdrs import select_best_cdrs
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
@@ -195,9 +195,9 @@ def _find_ringing_violations(call: Call) -> Iterator[tuple[Kind, str]]:
             yield Kind.RING_TIMEOUT, f"voicemail was called after {ringing_s:.0f} s"
 
 
-def merge_cdrs(cdrs: Iterable[Cdr]) -> list[Cdr]:
+def merge_cdrs(cdrs: Sequence[Cdr]) -> list[Cdr]:
     """Return one CDR per call, as `sipherd cdr merge` chooses it."""
-    return [*{call_key_of_cdr(cdr): cdr for cdr in sorted(cdrs, key=rank_duplicate_cdr)}.values()]
+    return [cdrs[position] for position in select_best_cdrs(cdrs)]
 
 
 def read_cdrs(paths: Iterable[Path]) -> list[Cdr]:

@@ -33,6 +33,7 @@ def main() -> int:
     parser.add_argument("--whole-nodes", action="store_true", help="use two nodes with two workers each, over UDP")
     parser.add_argument("--failing-writes", action="store_true", help="let dialog writes fail, in plain Python")
     parser.add_argument("--moves", action="store_true", help="let the phones change their addresses")
+    parser.add_argument("--replays", action="store_true", help="let the caller repeat a call's identifiers")
     options = parser.parse_args()
     if options.failing_writes:
         sys.meta_path.insert(0, PurePythonImportFinder())
@@ -61,7 +62,7 @@ def run_seeds(options: argparse.Namespace) -> int:
             scenario = (
                 Scenario(seed, *combinations[seed % len(combinations)]) if combinations else Scenario.from_seed(seed)
             )
-            scenario = scenario._replace(has_failing_writes=options.failing_writes)
+            scenario = scenario._replace(has_failing_writes=options.failing_writes, has_replays=options.replays)
             scenario = scenario.with_moves() if options.moves else scenario
             run = simulation(scenario, Path(directory), options.trace)
             if violations := run.run():

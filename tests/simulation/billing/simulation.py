@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
+from loadtests.reliability.ledger.audit import merge_cdrs
 from loadtests.reliability.ledger.traffic import LANDLINE_PREFIX
 from tests.simulation.billing.ledger import Ledger
 from tests.simulation.billing.misbehaviour import PING_INTERVAL_S, Misbehaviour
@@ -47,6 +48,7 @@ CULPRITS: Final = ("phone", "carrier", "both")
 _HOUR_S: Final = 3_600
 _DEAD_CALL_S: Final = PING_INTERVAL_S + 65  # until the first ping, and then the grace period
 _CLEAN_UP_S: Final = 400
+_REPLAY_DELAYS_S: Final = (1, 8, 33, 40)
 
 
 class Scenario(NamedTuple):
@@ -63,6 +65,7 @@ class Scenario(NamedTuple):
     trouble: str
     has_failing_writes: bool = False
     move: str = ""  # one of `MOVES`
+    has_replays: bool = False  # Alice repeats the identifiers of her first call
 
     @classmethod
     def from_seed(cls, seed: int) -> Scenario:
@@ -136,6 +139,8 @@ class Simulation:
             self._dial_beyond_limit()
         else:
             self.network.problems += [f"{leg.agent.user} is still connected" for leg in self.list_connected_legs()]
+        if self.scenario.has_replays:
+            self._replay_first_call()
         for seconds in (20, 20, 20, 20, 200, 200):  # a free call lasts long enough to show; a failover may take minutes
             self.wait(seconds)
             for leg in self.list_connected_legs():
@@ -207,6 +212,18 @@ class Simulation:
             self.alice.dial(LANDLINE, DOMAIN)
             self.wait(1)
 
+    def _replay_first_call(self) -> None:
+        """Call again with the same identifiers, while the server still knows the previous call or after that."""
+        first = next((leg for leg in self.alice.legs if leg.invite_branches), None)
+        for number in range(2, 5) if first is not None and not self.alice.is_offline else ():
+            self.wait(self._random.choice(_REPLAY_DELAYS_S))
+            for trunk in self.trunks:
+                trunk.forget_invites(first.call_id)
+            leg = self.alice.replay(first, f"{LANDLINE_PREFIX}{number:02}", DOMAIN)
+            self.wait(self._random.choice((3, 25)))
+            if self._random.random() < 0.7:
+                self.alice.hang_up(leg)
+
     def _on_incoming_call(self, party: Party, leg: Leg, _invite: ReceivedSipMessage) -> None:
         call_later = self.network.scheduler.call_later
         if party is self.alice and self.scenario.feature == "forwarded":
@@ -270,6 +287,8 @@ class Simulation:
         for cdr in results.cdrs:
             self.network.trace(f"CDR {cdr}")
         yield from Ledger(self.trunks, self.network.deliveries).audit(results.cdrs)
+        if dropped := len(results.cdrs) - len(merge_cdrs(results.cdrs)):
+            yield f"the merge drops {dropped} CDRs"
         yield from (f"error logged: {error}" for error in results.errors)
         for each in self.network.deliveries:
             if each.party.is_bystander and needs_response(each.message) and each.message.tag("to"):

@@ -39,6 +39,11 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
         assert Simulation(scenario, tmp_path).run() == [], scenario
 
 
+def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path) -> None:
+    for scenario in (*SCENARIOS[:30], Scenario.from_seed(68)):
+        assert Simulation(scenario._replace(has_replays=True), tmp_path).run() == [], scenario
+
+
 @pytest.mark.parametrize(
     "arguments",
     ["0-9 107 420060 --whole-nodes", "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes"],

@@ -99,6 +99,13 @@ def test_every_feature_works_in_layout(simulate, layout):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_call_that_repeats_the_identifiers_of_another_is_billed(simulate, layout):
+    faults = sized([LAYOUTS[layout].faults[0]], full=["none", *LAYOUTS[layout].faults])
+    result = simulate("--quick", "--scenarios=fraud", "--layouts", layout, "--faults", *faults, module="layouts")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_outage_is_not_billed(simulate):
     result = simulate("--quick", "--layouts=sites", "--scenarios=unseen-end", "--faults=blackout", module="layouts")
     assert result.returncode == 0, result.stdout + result.stderr

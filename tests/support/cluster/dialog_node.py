@@ -41,7 +41,7 @@ class Node:
         self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
         self.store.set_time(WALL_MS + lead_ms)
         self.tracker = DialogTracker(self.store)
-        self.adapter = DialogReplicationAdapter(self.table, profiles, self.process_table.counters(1))
+        self.adapter = DialogReplicationAdapter(self.table, profiles, self.process_table.counters(1), number)
 
     def pass_time(self, ms: int) -> None:
         self.store.set_time(self.store.wall_ms + ms)

@@ -11,6 +11,7 @@ from itertools import combinations, permutations
 import pytest
 
 from proxy.errors import SipherdError
+from tests.support.workers.repeated_calls import REPEATED_CALLS
 from workers.cli import cdr_reader
 from workers.cli.command_line import run_command
 
@@ -125,3 +126,12 @@ def test_missing_file_stops_the_merge_before_any_output(merge, capfd):
     with pytest.raises(SipherdError, match="absent: No such file"):
         merge(PLAIN, options=("absent",))
     assert capfd.readouterr().out == ""
+
+
+@pytest.mark.parametrize("name", REPEATED_CALLS)
+def test_times_tell_calls_with_the_same_identifiers_apart(merge, name):
+    cdrs, durations = REPEATED_CALLS[name]
+    for order in permutations(cdrs):
+        merged = merge(*map(lines, order))[1]
+        assert sorted(each["duration"] for each in merged) == durations
+        assert merge(lines(*merged), lines(*cdrs))[1] == merged
