@@ -1,7 +1,7 @@
 """The latest period in which no node attended to this table's calls, so that their BYEs may have been lost.
 
 The times are Unix ms in the header of the dialog table. After a power cut the stored start may be too early, never too
-late.
+late. A call that an outage has left unverified also says so in its record, because a later outage replaces these times.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ _START_OFFSET: Final = _RUNNING_AT_OFFSET + 8
 _END_OFFSET: Final = _RUNNING_AT_OFFSET + 16
 _LOST_SETUPS_OFFSET: Final = _RUNNING_AT_OFFSET + 24
 _PEERS_HEARD_OFFSET: Final = _RUNNING_AT_OFFSET + 32
+_UNVERIFIED_MARK: Final = b" unverified"  # follows the number in a call's `last_seen`
 _MIN_OUTAGE_MS: Final = 10_000  # the parties retransmit through a shorter one
 _TRANSACTION_TIMEOUT_MS: Final = 32_000
 _VERIFICATION_MS: Final = 60_000  # to synchronise, to probe a call, and for the probe to time out
@@ -65,6 +66,16 @@ class Outage:
         if 0 < running_at <= now_ms - _TRANSACTION_TIMEOUT_MS:
             self.give_up_setups(now_ms - _TRANSACTION_TIMEOUT_MS)
 
+    def on_start_without_calls(self, now_ms: int) -> None:
+        """Record an outage of unknown length, because a peer may hand back calls that this node had before."""
+        if not self._table.count:
+            self.record(0, now_ms)
+
+    def note_attended_at(self, attended_ms: int) -> None:
+        """Record that the latest outage did not begin before this time, unless that is after its end."""
+        if attended_ms + _MIN_OUTAGE_MS <= self.end_ms:
+            self.record(attended_ms, self.end_ms)
+
     def on_calls_adopted(self, written_ms: int, now_ms: int) -> None:
         """Record the time since another node last stored a call as the outage, in place of this node's own absence."""
         self.record(written_ms, now_ms)
@@ -76,7 +87,7 @@ class Outage:
         self._arena.put_u64(_END_OFFSET, now_ms)
 
     def on_peer_running_since(self, started_ms: int) -> None:
-        """Forget the outage if a peer with the same calls ran throughout."""
+        """Forget the outage if a peer ran throughout. The peer must receive the messages of this node's calls."""
         if self.end_ms and started_ms < self._arena.u64(_START_OFFSET) + _MIN_OUTAGE_MS:
             self._arena.put_u64(_END_OFFSET, 0)
             self.give_up_setups(0)
@@ -92,6 +103,8 @@ class Outage:
 
     def is_unverified(self, call: DialogView) -> bool:
         """Return True if a call began before the outage and has shown no sign of life since."""
+        if _is_marked_unverified(call):
+            return True
         if call.created_ms + _MIN_OUTAGE_MS > self.end_ms:
             return False
         seen_at = call.answered_ms + self.seen_after_answer_ms(call)
@@ -99,4 +112,26 @@ class Outage:
 
     def seen_after_answer_ms(self, call: DialogView) -> int:
         """Return for how long a call is known to have been up: until its last ping, or until an outage began."""
-        return max(decode_numbers(call.last_seen, 1)[0], self._arena.u64(_START_OFFSET) - call.answered_ms)
+        seen_ms = decode_numbers(call.last_seen, 1)[0]
+        if _is_marked_unverified(call):
+            return seen_ms
+        return max(seen_ms, self._arena.u64(_START_OFFSET) - call.answered_ms)
+
+    def mark_unverified(self, call: DialogView) -> bool:
+        """Store in an unverified call for how long it was up before this outage. Return False if nothing changes."""
+        return self.is_unverified(call) and mark_unattended(call, self._arena.u64(_START_OFFSET))
+
+
+def mark_unattended(call: DialogView, since_ms: int) -> bool:
+    """Store that no node has received a call's messages since a time, or 0 if that is unknown.
+
+    The call's next sign of life removes the mark. Return False if the call already has it.
+    """
+    if _is_marked_unverified(call):
+        return False
+    call.last_seen = b"%d" % max(decode_numbers(call.last_seen, 1)[0], since_ms - call.answered_ms) + _UNVERIFIED_MARK
+    return True
+
+
+def _is_marked_unverified(call: DialogView) -> bool:
+    return call.last_seen.endswith(_UNVERIFIED_MARK)

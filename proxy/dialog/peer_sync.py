@@ -100,6 +100,10 @@ class DialogReplicationTimestamps:
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return synced_at + _OUTAGE_DETECTION_DELAY_MS < wall_ms
 
+    def peer_lost_at_ms(self, wall_ms: int) -> int:
+        """Return when this node was last in sync with its peers; 0 if it still is."""
+        return self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET) if self.is_long_replication_outage(wall_ms) else 0
+
     def record_split_brain_evidence(self, wall_ms: int) -> None:
         """Store `wall_ms` as the time of the latest sign of a split brain.
 

@@ -80,8 +80,9 @@ class DialogSyncStatusPublisher:
         for watch in self._sync_trackers:
             watch.cluster.dialog_clock_minus_monotonic_ms = clock.offset_from_monotonic_ms
             for link in watch.cluster.link_by_peer.values():
-                if link.next_hop_node_id and link.receiver.peer_start_epoch:  # the epoch is a wall time in ms
-                    Outage(tables.dialogs).on_peer_running_since(link.receiver.peer_start_epoch)
+                started_ms = link.receiver.peer_start_epoch
+                if link.next_hop_node_id and started_ms and self._process_context.config.do_peers_receive_calls:
+                    Outage(tables.dialogs).on_peer_running_since(started_ms)
 
     @property
     def _peers_hash(self) -> int:

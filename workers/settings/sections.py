@@ -154,6 +154,11 @@ class Config(SettingsSection):
         return frozenset(kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self))
 
     @property
+    def do_peers_receive_calls(self) -> bool:
+        """True if the messages of this node's calls reach a peer while it is down: by anycast or a virtual IP."""
+        return self.cluster.anycast or self.dialog.sharing_tag in self.cluster.virtual_ips
+
+    @property
     def may_have_cold_standby(self) -> bool:
         """True if another machine could continue this node's calls from the database alone."""
         is_current = self.dialog.is_stored_in_database and self.dialog.db_mode == DIALOG_MODE_REALTIME

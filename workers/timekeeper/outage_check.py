@@ -6,12 +6,16 @@ from typing import Final
 
 import orjson
 
+from proxy.dialog.header import read_owner_node
 from proxy.dialog.outage import Outage
+from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.store import dialog_record_version
 from proxy.dialog.sweep import STATUS_REQUEST_TIMEOUT
 from proxy.dialog.tracker import DialogTracker
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
+from proxy.versions.hlc import version_timestamp_ms
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 
@@ -56,8 +60,18 @@ class OutageCheck:
             return
         if current != self._checked_outage:
             self._checked_outage = current
-            self._keys = [key for rows in iter_batches(store.table.scan, _CALLS_PER_TICK) for key, _ in rows]
+            self._keys = self._list_calls()
         self._keys = self._keys[_CALLS_PER_TICK:] + [x for x in self._keys[:_CALLS_PER_TICK] if not self._check(x)]
+
+    def _list_calls(self) -> list[bytes]:
+        """Return the keys of all calls. This node's last write narrows the outage if its files were lost or old."""
+        store, keys = self._tracker.store, []
+        for rows in iter_batches(store.table.scan, _CALLS_PER_TICK):
+            for key, record in rows:
+                keys.append(key)
+                if is_record_well_formed(record) and read_owner_node(record) == store.rules.node_id:
+                    self._outage.note_attended_at(version_timestamp_ms(dialog_record_version(record)))
+        return keys
 
     def _check(self, key: bytes) -> bool:
         """Probe or end one call if necessary; return False if that has to be tried again."""
@@ -72,6 +86,7 @@ class OutageCheck:
         if not dialog.is_owned():
             return False
         if not is_ringing:
+            dialog.update(self._outage.mark_unverified)
             return send_to_worker_owning_call(self._process_context, dialog.call_id, InternalMessage.PING_DIALOG, key)
         if store.peer_replication_state() != PEERS_IN_SYNC:
             return False

@@ -128,10 +128,10 @@ class Case:
         self._bills.append(Bill(callee, payer, caller))
         return callee
 
-    async def connect(self, caller: Party, callee: Party | None = None) -> tuple[Leg, Leg]:
+    async def connect(self, caller: Party, callee: Party | None = None, headers: str = "") -> tuple[Leg, Leg]:
         """Establish a call to a phone, or else to a new mobile number; return the caller's and the callee's leg."""
         number = self.new_number() if callee is None else callee.user
-        leg, payer = self.dial(caller, number), caller if caller.role == "phone" else None
+        leg, payer = self.dial(caller, number, headers), caller if caller.role == "phone" else None
         answered = await self.answer(await self.ringing(callee or "south", number), payer)
         if payer is not None and leg.local_cseq != 2:
             raise Failure(f"the INVITE was challenged {leg.local_cseq - 1} times")
@@ -208,6 +208,8 @@ class Case:
             if caller is not None:
                 end = min(max(caller.ended_at, leg.final_response_at + cdr["duration"]), caller.bye_completed_at)
                 seconds = end - leg.final_response_at
+            if self.fault == "blackout and wipe" and "inferred" in cdr:
+                seconds = min(seconds, cdr["duration"])  # the time of the power cut was on the erased disk
             # the CDR of a transferred call runs on after the transferor has left
             if abs(cdr["duration"] - seconds) > _DURATION_TOLERANCE_S and not (cdr["joined"] and payer is None):
                 wanted["duration"] = seconds

@@ -22,6 +22,7 @@ _PICKUP_LINES: Final = f"""\
 """
 LIFETIME_HEADER: Final = "X-Lifetime"  # the call's maximum duration in seconds
 PINGS_HEADER: Final = "X-Pings"  # only such calls are pinged if the interval is not the default
+NO_PINGS_HEADER: Final = "X-No-Pings"
 SLOW_POLICY_HEADER: Final = "X-Slow"  # delays a MESSAGE, and an INVITE until it is cancelled
 _SLOW_POLICY_LINES: Final = f"""\
     elif "{SLOW_POLICY_HEADER}" in request.headers:
@@ -46,6 +47,7 @@ class Layout:
     has_shared_database: bool = False
     is_cold: bool = False
     lost_in_failover: Mapping[str, str] = field(default_factory=dict)  # the reason, by `Scenario.state`
+    has_own_addresses: bool = False  # each node has a SIP address that no other takes over, but all have all dialogs
     routing: str = "fixed"  # with anycast, "random" or "alternating" chooses a place for each datagram
     ping_interval_s: int = 30
 
@@ -96,6 +98,9 @@ class Layout:
             del settings["cluster"], settings["dialog"]["sharing_tag"]
         else:
             self._adapt_cluster(node, settings["cluster"])
+        if self.has_own_addresses:
+            del settings["cluster"]["anycast"]
+            settings["cluster"]["homes"] = {f"{self.sip_ip_of(each)}:5060": [each] for each in self.nodes}
         return settings
 
     def _adapt_cluster(self, node: int, cluster: Settings) -> None:
@@ -103,7 +108,8 @@ class Layout:
         cluster.pop("shared_key", None)
         cluster["peer_keys"] = {}  # each node gets a key of its own
         cluster["bind"], cluster["provisioned"] = urls.pop(node), not self.has_shared_database
-        cluster["peers"] = {peer: url for peer, url in urls.items() if self.sip_ip_of(peer) == self.sip_ip_of(node)}
+        members = self.nodes if self.has_own_addresses else self.site_of(node)
+        cluster["peers"] = {peer: url for peer, url in urls.items() if peer in members}
         for further in cluster.get("further", ()):
             further["peers"] = urls
             cluster |= {"id": self.place_of(node) + 1, "tags": {"vip": {"address": self.sip_ip_of(node)}}}
@@ -144,6 +150,13 @@ LAYOUTS: Final = {
             places=((1,), (2,)),
             sip_ips=("10.0.0.10", "10.0.0.10"),
         ),
+        Layout(
+            *("own-addresses", "An address per node", "ha-anycast.md", ("blackout", "blackout and wipe", "restart")),
+            node_ips=("10.0.0.1", "10.1.0.1"),
+            places=((1,), (2,)),
+            sip_ips=("10.0.0.10", "10.1.0.10"),
+            has_own_addresses=True,
+        ),
     )
 }
 
@@ -153,6 +166,7 @@ def build_policy(layout: Layout) -> str:
     flags = (
         '"Pp"' if layout.ping_interval_s == Layout.ping_interval_s else f'"Pp" * ("{PINGS_HEADER}" in request.headers)'
     )
+    flags = f'{flags} * ("{NO_PINGS_HEADER}" not in request.headers)'
     return setup.replace_patterns(
         setup.build_policy(),
         ("PARKING = .*", "PARKING = {str(slot) for slot in range(70_000, 80_000)}"),

@@ -106,14 +106,17 @@ def _survives_interruption(_layout: Layout, state: str, _places: Sequence[int]) 
 
 
 @asynccontextmanager
-async def _black_out(deployment: Deployment) -> AsyncIterator[None]:
-    """Cut the power of all nodes that have the last SIP address."""
+async def _black_out(deployment: Deployment, erases_disks: bool = False) -> AsyncIterator[None]:
+    """Cut the power of all nodes that have the last SIP address. They may return without their dialogs."""
     layout = deployment.layout
     nodes = [x for x in layout.nodes if layout.sip_ip_of(x) == layout.sip_ips[-1] and deployment.is_serving(x)]
     for node in nodes:
         deployment.power_off(node)
     yield
     await Sleep(_BLACKOUT_S)
+    for node in nodes if erases_disks else ():
+        for path in (deployment.directory / str(node) / "var").glob("dialogs.*"):
+            path.unlink()
     await deployment.start_all(nodes)
 
 
@@ -179,6 +182,7 @@ FAULTS: Final = {
         partial(_fail_node, is_clean=False, fails_back=True), survives_failover, is_repaired_mid_call=True
     ),
     "blackout": Fault(_black_out, survives_blackout),
+    "blackout and wipe": Fault(partial(_black_out, erases_disks=True), survives_blackout),
     "pause": Fault(_pause_node, _survives_interruption, needs_real_processes=True),
     "slow node": Fault(_slow_node_down, _survives_interruption, needs_real_processes=True),
     "restart": Fault(_restart_node, _survives_interruption),

@@ -37,7 +37,8 @@ _SCENARIOS: Final = {name: scenario for group in _GROUPS.values() for name, scen
 
 def add_options(parser: argparse.ArgumentParser, faults: Mapping[str, Fault] = FAULTS) -> None:
     """Add the options that select a part of the matrix, and vary it."""
-    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=[*LAYOUTS])
+    with_failover = [name for name, layout in LAYOUTS.items() if not layout.has_own_addresses]
+    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=with_failover)
     parser.add_argument("--scenarios", nargs="+", choices=[*_GROUPS, *_SCENARIOS], default=[*_GROUPS])
     parser.add_argument("--faults", nargs="+", choices=["none", *faults], default=["none", *faults])
     parser.add_argument("--quick", action="store_true", help="two placements across each fault, and none after it")

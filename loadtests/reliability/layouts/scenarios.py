@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from loadtests.reliability.layouts.case import REPLICATION_S, Case
-from loadtests.reliability.layouts.definitions import NAT_PING_INTERVAL_S, PICKUP_PREFIX, Layout
+from loadtests.reliability.layouts.definitions import NAT_PING_INTERVAL_S, NO_PINGS_HEADER, PICKUP_PREFIX, Layout
 from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
@@ -214,13 +214,14 @@ async def provision(case: Case) -> None:
     await case.register(phone, 401)
 
 
-async def hang_up_unseen(case: Case) -> None:
-    """One of two calls ends while all its nodes are down. It is not billed for the outage, and frees its channel."""
+async def hang_up_unseen(case: Case, headers: str = "") -> None:
+    """Two of three calls end while their nodes are down. They are not billed for that, and free their channels."""
     phone = await case.phone(0)
-    ended, surviving = await case.connect(phone), await case.connect(phone)
+    ended, surviving = await case.connect(phone, None, headers), await case.connect(phone, None, headers)
+    local = await case.connect(await case.phone(0), await case.phone(0), headers)
     await Sleep(5)
     await case.checkpoint()
-    for leg in ended:
+    for leg in (*ended, *local):
         leg.end("lost BYE")
     case.deployment.gateways["south"].lost_call_ids.add(ended[1].call_id)
     deployment = case.deployment
@@ -252,4 +253,7 @@ SCENARIOS: Final = {
     "push": Scenario("Push notifications", 3, "push", push),
     "rest": Scenario("REST provisioning", 2, "user", provision, needs_real_processes=True),
     "unseen-end": Scenario("An outage is not billed", 2, "outage", hang_up_unseen),
+    "unseen-end-no-pings": Scenario(
+        "An outage is not billed", 2, "outage", partial(hang_up_unseen, headers=f"{NO_PINGS_HEADER}: yes\r\n")
+    ),
 }

@@ -21,6 +21,7 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite, translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -155,6 +156,8 @@ def recover_unreplicated_dialog(tracker: DialogTracker, forwarding_state: Forwar
     If there is no record either, the result is a placeholder dialog, or None if dialogs are not
     replicated. The result is also None for any other request.
     """
+    if forwarding_state.dialog_id == PLACEHOLDER_DIALOG_ID:
+        return None  # this is a phone's home node, and a write would take the call from the node that tracks it
     message, did = forwarding_state.message, forwarding_state.dialog_id
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None

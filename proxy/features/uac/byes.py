@@ -15,7 +15,8 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
 from proxy.dialog.last_seen import is_witness, move_end_to_last_seen
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, HeadersAndBody
-from proxy.dialog.outage import Outage
+from proxy.dialog.outage import Outage, mark_unattended
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.pending_byes import (
     PING_END_REASONS,
     list_pending_byes,
@@ -127,9 +128,18 @@ class ByeSender(DialogClient):
                 dialog.next_check_at = next_dialog_timer_deadline(dialog, now, self.timer_settings)
                 return True
             dialog.flags |= layout.FLAG_END_UNCONFIRMED
+        if dialog.end_reason in _CUT_OFF_REASONS and self._uses_address_of_peer(party):
+            mark_unattended(
+                dialog, DialogReplicationTimestamps(dialog.store.table).peer_lost_at_ms(self.worker.wall_ms)
+            )
         if is_witness(party) and self._has_ended_unseen(party, status):
             move_end_to_last_seen(party)
         return mark_bye_as_completed(party, now, self.timer_settings, status)
+
+    def _uses_address_of_peer(self, party: Party) -> bool:
+        """Return True if a party sends its requests to another node's own address, so that its BYE may be lost."""
+        is_foreign = bool(party.socket) and party.socket not in self.worker.server_identity.listener_by_socket
+        return is_foreign and party.dialog.store.rules.replicated
 
     def _has_ended_unseen(self, party: Party, bye_status: int) -> bool:
         """Return True if the gateway had lost the call before this server ended it."""

@@ -92,7 +92,12 @@ def test_ledger_notices_a_corrupted_cdr_under_any_fault(simulate, fault):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+ACROSS_HOMES = pytest.mark.xfail(strict=True, reason="a node acts itself on the replica of a call at another address")
+
+
+@pytest.mark.parametrize(
+    "layout", [pytest.param(name, marks=[ACROSS_HOMES] * each.has_own_addresses) for name, each in LAYOUTS.items()]
+)
 def test_every_feature_works_in_layout(simulate, layout):
     faults = ["power cut", "none"] if len(LAYOUTS[layout].places) > 1 else ["power cut"]
     result = simulate("--quick", "--scenarios=features", "--layouts", layout, "--faults", *faults, module="layouts")
@@ -106,8 +111,16 @@ def test_call_that_repeats_the_identifiers_of_another_is_billed(simulate, layout
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_outage_is_not_billed(simulate):
-    result = simulate("--quick", "--layouts=sites", "--scenarios=unseen-end", "--faults=blackout", module="layouts")
+@pytest.mark.parametrize("layout", sized(["sites", "own-addresses"], full=LAYOUTS))
+def test_outage_is_not_billed(simulate, layout):
+    cases = "--scenarios", "unseen-end", "unseen-end-no-pings", "--faults", "blackout", "blackout and wipe"
+    result = simulate("--quick", "--layouts", layout, *cases, module="layouts")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_call_through_the_home_of_its_callee_stays_with_the_node_that_tracks_it(simulate):
+    cases = "--scenarios", "call", "pinged", "lifetime", "blind", "--faults=none"
+    result = simulate("--quick", "--layouts=own-addresses", *cases, module="layouts")
     assert result.returncode == 0, result.stdout + result.stderr
 
 

@@ -6,7 +6,10 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.last_seen import store_last_seen
 from proxy.dialog.outage import Outage
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.rules import DialogTrackingSettings
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World
@@ -19,15 +22,64 @@ async def tracking_policy(request: Request) -> None:
     request.relay()
 
 
-@pytest.mark.parametrize(("status", "seconds"), [(None, 5), (481, 5), (200, 105)])
-def test_call_is_billed_until_the_outage_unless_a_party_still_has_it(tmp_path, status, seconds):
+def talk(tmp_path, seconds):
+    """Return a flow with a call that has lasted so long, and its world."""
     flow = Flow(tmp_path)
     world = flow._world = World(tmp_path, tracking_policy, dialogs=DialogSettings(enabled=True, capacity=16))
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
-    flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice", "wait 5"])
+    flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice", f"wait {seconds}"])
+    return flow, world
+
+
+def stop_server(flow, world, seconds):
     Outage(world.dialog_table).note_running(world.worker.wall_ms)
-    flow.run(["wait 100"])
+    flow.run([f"wait {seconds}"])
     Outage(world.dialog_table).on_server_start(world.worker.wall_ms)
-    flow.run(["sweep", *([f"reply alice {status} BYE", f"reply bob {status} BYE"] if status else ["wait 33"])])
+
+
+def load_call(world):
     (record,) = records(world.dialog_table)
-    assert round(build_cdr(record)["duration"]) == seconds
+    return world.worker.dialog_tracker.get_dialog(record.key)
+
+
+def time_out(flow, world, status):
+    """Let the server end the call, with this response to its BYEs. Return the billed seconds."""
+    flow.run(["sweep", *([f"reply alice {status} BYE", f"reply bob {status} BYE"] if status else ["wait 33"])])
+    return round(build_cdr(load_call(world).record())["duration"])
+
+
+BILLS = [(None, 5), (481, 5), (200, 105)]
+
+
+@pytest.mark.parametrize(("status", "seconds"), BILLS)
+def test_call_is_billed_until_the_outage_unless_a_party_still_has_it(tmp_path, status, seconds):
+    flow, world = talk(tmp_path, 5)
+    stop_server(flow, world, 100)
+    assert time_out(flow, world, status) == seconds
+
+
+@pytest.mark.parametrize(("is_confirmed", "seconds"), [(False, 5), (True, 65)])
+def test_later_outage_does_not_prolong_a_call_that_no_party_has_confirmed(tmp_path, is_confirmed, seconds):
+    flow, world = talk(tmp_path, 5)
+    stop_server(flow, world, 20)
+    load_call(world).update(Outage(world.dialog_table).mark_unverified)
+    if is_confirmed:
+        store_last_seen(load_call(world))
+    flow.run(["wait 40"])
+    stop_server(flow, world, 40)
+    assert time_out(flow, world, 481) == seconds
+
+
+@pytest.mark.parametrize("is_foreign", [True, False])
+@pytest.mark.parametrize(("status", "seconds"), BILLS)
+def test_call_at_the_address_of_a_lost_peer_is_billed_until_that_loss(tmp_path, status, seconds, is_foreign):
+    def move_to_peer(call):
+        call.caller.socket = call.callees[0].socket = b"192.0.2.77:5060"
+        return is_foreign
+
+    flow, world = talk(tmp_path, 5)
+    world.worker.dialog_tracker.store.rules = DialogTrackingSettings(replicated=True)
+    load_call(world).update(move_to_peer)
+    DialogReplicationTimestamps(world.dialog_table).on_dialogs_synced_with_peers(world.worker.wall_ms, 0, 0)
+    flow.run(["wait 100"])
+    assert time_out(flow, world, status) == (seconds if is_foreign else 105)
