@@ -6,6 +6,7 @@
 | The caller got a 2xx, or a callee got the ACK for one | Is answered, and names that callee's gateway |
 | No callee sent a 2xx | Is not answered, and has the caller's status unless it is marked as inferred |
 | Both parties were in the call | Lasts at least that long, unless it says that no node saw the end |
+| Both parties received RTP | Reports no missing audio |
 | Both parties had left the call | Lasts no longer |
 
 If the node that forwarded a 2xx could not tell its peer, the answer may have the time of a retransmission of that 2xx.
@@ -24,6 +25,8 @@ Cdr = Mapping[str, Any]
 
 PING_INTERVAL_S: Final = 30.0  # the default, which the tutorial keeps
 _DURATION_TOLERANCE_S: Final = 1.0
+_AUDIO_CAUSES: Final = ("no_audio", "one_way_audio")
+_MAX_AUDIO_PAUSE_S: Final = 8.0  # the server reports audio that stopped ten seconds early
 
 
 class Course(NamedTuple):
@@ -65,6 +68,8 @@ def _find_errors(call: Call, cdr: Cdr, course: Course) -> Iterator[str]:
     else:
         callee = _find_billed_callee(call, cdr)
         yield from _find_routing_errors(call, callee, cdr)
+        if cdr.get("cause") in _AUDIO_CAUSES and _had_two_way_audio(call, callee):
+            yield "both parties had audio"
         shortest_s, longest_s = _bound_duration_s(call, callee, cdr, course)
         if not shortest_s - _DURATION_TOLERANCE_S <= cdr["duration"] <= longest_s + _DURATION_TOLERANCE_S:
             yield f"the call lasted {shortest_s:.1f} to {longest_s:.1f} s"
@@ -97,6 +102,15 @@ def _find_routing_errors(call: Call, callee: Leg, cdr: Cdr) -> Iterator[str]:
         yield f"the number is {call.dialled_number}"
 
 
+def _had_two_way_audio(call: Call, callee: Leg) -> bool:
+    """Return True if each party of a call that was not transferred received RTP until shortly before its end."""
+    if call.caller is None or call.transfer_target_call is not None:
+        return False
+    legs = call.caller, callee
+    heard_until = [leg.audio.reception.periods[-1][1] for leg in legs if leg.audio and leg.audio.reception.periods]
+    return len(heard_until) == 2 and min(heard_until) > max(leg.ended_at for leg in legs) - _MAX_AUDIO_PAUSE_S
+
+
 def _bound_duration_s(call: Call, callee: Leg, cdr: Cdr, course: Course) -> tuple[float, float]:
     """Return the shortest and the longest duration that agree with the parties' messages."""
     original = call.call_before_transfer or call
@@ -124,5 +138,5 @@ def _last_gateway(cdr: Cdr) -> str:
 
 
 def _summarize(cdr: Cdr) -> str:
-    names = "did", "code", "duration", "reason", "gateways", "number", "billed_to", "inferred"
+    names = "did", "code", "duration", "reason", "gateways", "number", "billed_to", "inferred", "cause"
     return " ".join(str(cdr[name]) for name in names if cdr.get(name, "") != "")

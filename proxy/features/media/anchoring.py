@@ -16,7 +16,7 @@ from proxy.features.media.move_state import (
     load_move,
     put_move_result,
 )
-from proxy.features.media.one_way_audio import diagnose_audio
+from proxy.features.media.one_way_audio import diagnose_audio, drop_unproven_silence
 from proxy.features.media.quality import (
     CallQualityStatsDict,
     add_packet_counts_of_previous_relays,
@@ -166,7 +166,7 @@ class MediaAnchor:
             self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current_dialog is not None:
             stats = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog))
-            current_dialog.update(add_call_quality, stats)
+            current_dialog.update(add_call_quality, drop_unproven_silence(current_dialog, stats, is_final=False))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
@@ -202,6 +202,7 @@ class MediaAnchor:
             parse_media_relay_quality_stats(ng_response or {}, dialog_caller_tag(current_dialog)),
         )
         if lacks_audio(stats) and current_dialog.answered_ms:
+            stats = drop_unproven_silence(current_dialog, stats, is_final=True)
             stats |= diagnose_audio(current_dialog, ng_response or {}, stats)
             if "stopped" in stats or ("silent" in stats and "on_hold" not in stats):
                 self.worker.counters.add(CALLS_WITH_ONE_WAY_AUDIO, 1)

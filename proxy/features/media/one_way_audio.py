@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from proxy.dialog.view import DialogView
-from proxy.features.media.quality import MIN_AUDIO_GAP_S, CallQualityStatsDict, find_relay_parties
+from proxy.features.media.quality import MIN_AUDIO_GAP_S, CallQualityStatsDict, decode_quality_stats, find_relay_parties
 from proxy.features.media.relays import NgResponse
 from proxy.features.media.session import decode_media_session
 
@@ -17,6 +17,25 @@ _SILENCE_SUPPRESSION: Final = re.compile(
 )
 _MIN_STEADY_PACKETS_PER_S: Final = 25  # a ptime of 40 ms
 _CLOCK_TOLERANCE_S: Final = 2
+
+
+def drop_unproven_silence(call: DialogView, stats: CallQualityStatsDict, is_final: bool) -> CallQualityStatsDict:
+    """Return a session's statistics without the parties whose lack of packets proves nothing.
+
+    A call that has moved may have lost the counts of its other sessions. So only its final session can show that a
+    party was silent, and only if it has carried the call for as long as any other gap in the audio must last.
+    """
+    if is_final and not _has_just_moved(call):
+        return stats
+    return {name: sent for name, sent in stats.items() if sent["packets"]}
+
+
+def _has_just_moved(call: DialogView) -> bool:
+    """Return True if an answered call has ended during a move, or shortly after one."""
+    if call.answered_ms and decode_media_session(call.media_relay_state).previous_relay:
+        return True
+    since_ms = max(call.answered_ms, call.ended_ms - MIN_AUDIO_GAP_S * 1_000)
+    return any(move["time"] * 1_000 > since_ms for move in decode_quality_stats(call.media_stats).get("moves", ()))
 
 
 def diagnose_audio(call: DialogView, response: NgResponse, stats: CallQualityStatsDict) -> CallQualityStatsDict:

@@ -50,12 +50,13 @@ class _Party:
         return b""
 
     def describe(self) -> dict[str, Any]:
-        """Return this party's entry in the response to `query`."""
-        stream: dict[str, Any] = {"stats": {"packets": self.packets, "errors": self.errors}}
+        """Return this party's entry in the response to `query` or `delete`."""
+        stream: dict[str, Any] = {"stats": {"packets": self.packets, "errors": self.errors}, "flags": ["RTP"]}
         stream |= {"last packet": int(self.last_packet_at), "SSRC": int(self.packets + self.errors > 0)}
         for name, endpoint in (("advertised endpoint", self.advertised), ("endpoint", self.address)):
             stream[name] = {"address": endpoint[0], "port": endpoint[1]} if endpoint else {}
-        return {"medias": [{"type": "audio", "flags": ["SDES"] * bool(self.key), "streams": [stream]}]}
+        flags = ["send", "recv", *["SDES"] * bool(self.key)]
+        return {"medias": [{"type": "audio", "flags": flags, "streams": [stream]}]}
 
 
 class SimulatedRelay:
@@ -97,13 +98,11 @@ class SimulatedRelay:
             return _UNKNOWN_CALL
         if kind in (b"offer", b"answer"):
             return {"result": "ok", "sdp": self._rewrite(self._sessions.setdefault(call_id, {}), command)}
-        if kind == b"query":
-            tags = {tag: party.describe() for tag, party in self._sessions[call_id].items()}
-            return {"result": "ok", "last signal": 0, "tags": tags}
+        tags = {tag: party.describe() for tag, party in self._sessions[call_id].items()}
         if kind == b"delete" and b"to-tag" not in command:
             for party in self._sessions.pop(call_id).values():
                 del self._party_by_port[party.port]
-        return {"result": "ok"}
+        return {"result": "ok", "last signal": 0, "tags": tags}
 
     def _rewrite(self, session: dict[bytes, _Party], command: dict[bytes, Any]) -> bytes:
         sdp: bytes = command[b"sdp"]

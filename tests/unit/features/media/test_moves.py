@@ -154,6 +154,23 @@ def test_moved_call_is_checked_for_audio(office, habit, invites, silent):
     assert (b"no audio from the callee" in build_call_history_entry(ended.record()).details) == bool(silent)
 
 
+@pytest.mark.parametrize("has_caller_sent", [False, True])
+@pytest.mark.parametrize("talks_on_s", [1, 12])
+@pytest.mark.parametrize("reason", ["restart", "crash"])
+def test_call_that_ends_just_after_a_move_is_not_reported_as_silent(office, reason, talks_on_s, has_caller_sent):
+    alice, bob = connect(office, kinds=("rtp", "rtp"))
+    send_rtp(alice), send_rtp(bob), office.wait(5)
+    office.start_move(reason), office.wait(2)
+    has_caller_sent and send_rtp(alice)
+    office.wait(talks_on_s)
+    cdr = finish(office, alice)
+    assert cdr["media"]["moves"]
+    if talks_on_s == 1:
+        assert ("cause" in cdr, "silent" in cdr["media"], "callee" in cdr["media"]) == (False, False, False)
+    elif "caller" in cdr["media"]:  # the relay has reported statistics
+        assert cdr["cause"] == ("one_way_audio" if has_caller_sent else "no_audio")
+
+
 @pytest.mark.parametrize(("has_seen_offer", "invites"), [(True, 2), (False, 3)])
 def test_call_that_a_party_has_moved_is_checked_for_audio(office, has_seen_offer, invites):
     """After a failover, the callee may take the forwarded re-INVITE for a retransmission, and ignore its new port."""
