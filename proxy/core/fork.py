@@ -31,6 +31,7 @@ from proxy.core.loop_detection import spiral_count
 from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.moved_phones import follow_branch
+from proxy.core.next_hop.reconnecting_phones import LastMessage, send_last_message
 from proxy.core.privacy import edits_to_remove_asserted_identity, has_privacy_header
 from proxy.core.response_context import ResponseContext
 from proxy.core.rewritten_routes import restore_record_route
@@ -822,12 +823,25 @@ class Fork(ResponseContext):
         try:
             invite = parse(client.datagram)
             address = phone_address_after_reconnect(self.worker, invite, client.address)
-            if address is None:  # the phone's connection is gone
-                self.abandon_branch(branch, now)
-            elif branch.state == PROCEEDING:
+            if address is not None and branch.state == PROCEEDING:
                 self._send_cancel(client, invite, address, branch, now)
+            if address is not client.address and branch.state == PROCEEDING:
+                # The connection is gone, but the phone rings on. `address` may be that of the user's other phone.
+                send_last_message(self.worker, self.build_branch_cancel(branch, False))
+            if address is None:
+                self.abandon_branch(branch, now)
         except BadMessage:  # the request that was sent exceeds our own parser limits
             self.abandon_branch(branch, now)
+
+    def build_branch_cancel(self, branch: Branch, is_answered_elsewhere: bool) -> LastMessage:
+        """Return the CANCEL for a branch that has been sent. Raise BadMessage if its INVITE exceeds our own limits."""
+        client = branch.client_transaction
+        assert client is not None
+        invite = parse(client.datagram)
+        reason = _COMPLETED_ELSEWHERE_REASON_HEADER if is_answered_elsewhere else self.cancel_reason_headers
+        datagram = build_cancel(invite, _LOCAL_REQUEST_MAX_FORWARDS, reason)
+        user_uri = b"sip:" + branch.target.aor if branch.target.aor else invite.to_addr.uri
+        return LastMessage(datagram, client.address, client.listener, user_uri, invite.request_uri)
 
     def _send_cancel(
         self, invite_transaction: Transaction, request: Message, address: Address, timer_owner: TimerOwner, now: float

@@ -16,6 +16,7 @@ from proxy.core.branch import (
     responder_nat_address,
 )
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
+from proxy.core.next_hop.reconnecting_phones import follow_caller
 from proxy.core.signing.flow_token import build_edits_to_add_callee_flow_token, rewrite_contact_with_nat_address
 from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.limits.counters import RESPONSES_FORWARDED, STATEFUL_RESPONSES_GENERATED, STATEFUL_RESPONSES_RELAYED
@@ -78,6 +79,10 @@ class ResponseContext(BranchEventHandler):
             datagram = get_topology_hiding_hooks(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
+        if self.server_transaction.address.flow and 200 <= status < 300 and self.is_invite and message is not None:
+            self.server_transaction.set_destination_address(
+                follow_caller(self.worker, message, self.server_transaction.address)
+            )
         is_sent = self.server_transaction.send_response(status, datagram, now)
         if not is_sent and 200 <= status < 300:
             # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response

@@ -19,6 +19,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
+from proxy.core.next_hop.reconnecting_phones import follow_caller
 from proxy.core.next_hop.route_names import pop_own_routes_using_dns_cache
 from proxy.core.privacy import edits_to_remove_asserted_identity, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest, make_proxy_request
@@ -157,6 +158,8 @@ def _forward_stateless_response(
     )
     datagram = build_forwarded_response(message, edits, b"")
     datagram = get_topology_hiding_hooks(worker).rewrite_response(message, datagram, None)
+    if address.flow and message.status >= 200 and message.cseq_method == "INVITE":
+        address = follow_caller(worker, message, address)
     worker.transaction_layer.send_stateless(datagram, address, out_listener)
     worker.counters.add(STATELESS_RESPONSES_FORWARDED, 1)
     worker.counters.add(RESPONSES_FORWARDED, 1)

@@ -354,6 +354,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
         integer_variable_names(opensips_data) if opensips_data else (),
     )
     payload = copy_with_optional_field(encode_dialog_record(record), b"response", b"")  # only for a replacement worker
+    payload = copy_with_optional_field(payload, b"cancels", b"")
     if record.state > DialogState.EARLY:  # the setup state holds the whole INVITE
         payload = copy_with_optional_field(payload, b"branches", b"")
     free_bytes = (

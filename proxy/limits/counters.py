@@ -631,6 +631,8 @@ DATAGRAMS_HELD_WITHOUT_LEASE: Final = declare_counter("sipherd:datagrams_held_fo
 """Messages that arrived on a virtual IP before its lease. Each waits for up to 1.5 seconds."""
 UNRECORDED_CALLS_ENDED: Final = declare_counter("sipherd:unrecorded_calls_ended")
 """Calls that the server ended because their recording was lost for longer than `max_gap`."""
+HELD_MESSAGES_DROPPED: Final = declare_counter("sipherd:held_messages_dropped")
+"""CANCELs and failure responses dropped because the phone did not reconnect in time, or too many were waiting."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

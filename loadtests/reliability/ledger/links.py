@@ -17,7 +17,6 @@ from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 
 PORT_BY_TRANSPORT: Final = {"udp": 5060, "tcp": 5060, "tls": 5061, "wss": 443}
 _SO_RCVBUFFORCE: Final = 33
-_RECONNECT_DELAY_S: Final = 0.05
 _CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\ncontent-length: *(\d+)")
 _WEBSOCKET_UPGRADE: Final = (
     f"GET / HTTP/1.1\r\nHost: {VIRTUAL_IP}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -57,7 +56,9 @@ def _tls_context() -> ssl.SSLContext:
 
 
 class StreamLink:
-    """A connection without keepalives. After it breaks, the phone reconnects at once and registers again."""
+    """A connection without keepalives. After it breaks, the phone reconnects and registers again."""
+
+    reconnect_delay_s = 0.05
 
     def __init__(self, agent: UserAgent, selector: selectors.BaseSelector, deliver: Callable[[bytes], object]) -> None:
         self._agent, self._selector, self._deliver = agent, selector, deliver
@@ -105,7 +106,7 @@ class StreamLink:
         except OSError:
             pass
         self._disconnect()
-        self._agent.scheduler.call_later(_RECONNECT_DELAY_S, self._reconnect)
+        self._agent.scheduler.call_later(self.reconnect_delay_s, self._reconnect)
 
     def _continue_handshakes(self) -> None:
         if self._state == "connecting":

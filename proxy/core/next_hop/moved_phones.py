@@ -115,7 +115,7 @@ def redirect_transaction(transaction: Transaction, device: Binding | None, resen
     Return False if nothing changes. A transaction keeps its transport and IP version, because its Via names them.
     """
     old = transaction.address
-    new = None if device is None else _parse_address(device_address(device))
+    new = None if device is None else parse_device_address(device_address(device))
     if new is None or (new.transport, new.is_v6) != (old.transport, old.is_v6):
         return False
     if new.hostport_with_uri_params == old.hostport_with_uri_params:
@@ -126,6 +126,7 @@ def redirect_transaction(transaction: Transaction, device: Binding | None, resen
     return True
 
 
-def _parse_address(text: bytes) -> Address | None:
+def parse_device_address(text: bytes) -> Address | None:
+    """Parse the result of `device_address`; return None if it is a host name."""
     uri = parse_uri(b"sip:" + text)
     return parse_hostport_with_uri_params(text) or address_if_ip_literal(uri.host, uri.port)

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from proxy.core.context import WorkerContext
-from proxy.core.fork import NULL_TRANSACTION_USER
+from proxy.core.next_hop.reconnecting_phones import LastMessage, caller_user_uri, send_last_message
 from proxy.dialog.header import read_state
 from proxy.dialog.inactive_records import iter_inactive_records
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 from proxy.dialog.view import DialogView
-from proxy.features.dialog_tracking.setup_state import read_stored_cancels, read_stored_failure_response
+from proxy.features.dialog_tracking.pending_cancels import resend_pending_cancels
+from proxy.features.dialog_tracking.setup_state import read_stored_failure_response
 from proxy.sip.address import Address
-from proxy.sip.message import parse
 
 
 def iter_recent_failures(worker: WorkerContext, store: DialogStore) -> Iterator[DialogView]:
@@ -33,18 +33,21 @@ def iter_recent_failures(worker: WorkerContext, store: DialogStore) -> Iterator[
             yield call
 
 
-def resend_last_messages(worker: WorkerContext, call: DialogView, is_of_peer: bool) -> None:
-    """Send a failed call's final response and pending CANCELs again, except on the connections of another node."""
-    layer, listeners = worker.transaction_layer, worker.server_identity.listener_by_socket
+def resend_last_messages(worker: WorkerContext, call: DialogView) -> None:
+    """Send a failed call's final response and pending CANCELs again."""
+    _send_failure_response(worker, call)
+    resend_pending_cancels(worker, call)
 
-    def can_reach(address: Address, socket: bytes) -> bool:
-        return socket in listeners and not (is_of_peer and address.flow)
 
-    if (stored := read_stored_failure_response(call)) and can_reach(stored[1], call.caller.socket):
-        layer.send_stateless(*stored, listeners[call.caller.socket])
-    for cancel, address, socket in read_stored_cancels(call):
-        branch = parse(cancel).branch
-        if can_reach(address, socket) and layer.find_client_transaction(branch, "CANCEL") is None:
-            layer.send_request(
-                branch, "CANCEL", cancel, address, listeners[socket], NULL_TRANSACTION_USER, worker.now, 0
-            )
+def hold_failure_response(worker: WorkerContext, call: DialogView, caller_address: Address) -> None:
+    """Send a call's stored failure response once its caller has reconnected, if the caller's connection has closed."""
+    flows = worker.open_connection_tables
+    if flows is not None and not flows.is_open(caller_address.flow):
+        _send_failure_response(worker, call)
+
+
+def _send_failure_response(worker: WorkerContext, call: DialogView) -> None:
+    stored, caller = read_stored_failure_response(call), call.caller
+    listener = worker.server_identity.listener_by_socket.get(caller.socket)
+    if stored is not None and listener is not None:
+        send_last_message(worker, LastMessage(*stored, listener, caller_user_uri(call), caller.contact))

@@ -47,6 +47,7 @@ from proxy.features.dialog_tracking.early_legs import (
     end_early_dialogs_of_callee,
     is_ringing_via_another_node,
 )
+from proxy.features.dialog_tracking.failed_calls import hold_failure_response
 from proxy.features.dialog_tracking.gateway_byes import (
     require_bye_after_answer,
 )
@@ -57,6 +58,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
 )
 from proxy.features.dialog_tracking.identity import store_callee_privacy
 from proxy.features.dialog_tracking.moved_callers import RingingCallers
+from proxy.features.dialog_tracking.pending_cancels import stage_pending_cancels
 from proxy.features.dialog_tracking.ring_timeout import confirm_ended_call
 from proxy.features.dialog_tracking.setup_state import (
     end_dialog_with_final_response,
@@ -188,6 +190,8 @@ class ForkTracker(ForkObserver):
                 timer = encode_agreed_timer(message, True, self.worker.wall)
                 dialog.queue_optional_field_for_next_write(AGREED_TIMER_FIELD, timer)
             remove_pending_invite_on_next_write(dialog)
+            if forwarding is not None and len(fork.branches) > 1:
+                stage_pending_cancels(dialog, fork, branch)  # type: ignore[arg-type]
             dialog.on_answer(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
             )
@@ -273,6 +277,8 @@ class ForkTracker(ForkObserver):
                 remove_pending_invite_on_next_write(dialog)
             self._follow_caller(fork, dialog)
             end_dialog_with_final_response(dialog, fork)
+            if fork.server_transaction.address.flow:
+                hold_failure_response(self.worker, dialog, fork.server_transaction.address)
             if dialog.has_flag(FLAG_TIMED_OUT_WHILE_NODE_ISOLATED):
                 confirm_ended_call(dialog, fork)
             self._expect_late_answers(fork, dialog)

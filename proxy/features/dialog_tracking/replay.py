@@ -227,7 +227,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         protected = fork.worker.features[GatewayAndTrustedAddresses]
         branch.is_gateway = leads_to_gateway(protected, fork.forwarding, branch.target, branch.destination)
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
-        if stored_branch.failure_status and not (stored_branch.needs_cancel and is_reachable(fork.worker, target)):
+        if stored_branch.failure_status and not stored_branch.needs_cancel:
             _restore_branch_failure(fork, branch, stored_branch)
             return
         branch.callback_instead_of_resending = partial(self._restore_transaction, fork)

@@ -34,7 +34,6 @@ cdef bytes _encode_setup_state(ServerRequest request, Fork fork, unsigned int pi
 cdef Py_ssize_t _put_branch(
     unsigned char *buffer, Py_ssize_t start, Branch branch, bytes gateway) except -1
 cdef bint _needs_cancel(Branch branch) except -1
-cdef Py_ssize_t _put_cancel(unsigned char *buffer, Py_ssize_t offset, Fork fork, Branch branch) except -1
 @cython.locals(size=Py_ssize_t)
 cdef Py_ssize_t _put_string(unsigned char *buffer, Py_ssize_t offset, bytes text) except -1
 @cython.locals(tried=tuple)

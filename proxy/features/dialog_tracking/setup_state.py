@@ -16,13 +16,10 @@ are little-endian, and a string is a u16 length and its bytes. Later versions ma
               u8 1, only if the branch has timed out and still awaits its final response
 
 When the INVITE fails, the record gets another field, with two strings: the caller's address and the
-final response (rule R27). Three more follow for each CANCEL of a timed-out branch: our socket, the callee's
-address and the request.
+final response (rule R27). Version 1.2 appends CANCELs, which now have a field of their own (pending_cancels.py).
 """
 
 from __future__ import annotations
-
-from contextlib import suppress
 
 import cython
 
@@ -38,6 +35,7 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
 from proxy.dialog.view import DialogView
+from proxy.features.dialog_tracking.pending_cancels import PENDING_CANCELS_FIELD, stage_pending_cancels
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
@@ -181,16 +179,18 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
     ):
         p = _encode_buffer
         offset = _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)
-        for branch in fork.branches:
-            if _needs_cancel(branch) and offset < _MAX_FINAL_RESPONSE_BYTES:
-                offset = _put_cancel(p, offset, fork, branch)
         text = p[:offset]
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
+    for branch in fork.branches:
+        if branch.state != FINAL_RESPONSE_RECEIVED:
+            stage_pending_cancels(dialog, fork, None)
+            break
     stage_failed_attempts(dialog, fork.forwarding, fork.branches, fork.final_status)
     dialog.on_failure(fork.final_status)
     if dialog.commit_failed:  # the table may be full, so the retry must not need more space
         dialog.queue_optional_field_for_next_write(b"attempts", dialog.get_optional_field(b"attempts"))
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(PENDING_CANCELS_FIELD, EMPTY_BYTES)
 
 
 def read_stored_failure_response(call: DialogView) -> tuple[bytes, Address] | None:
@@ -203,18 +203,6 @@ def read_stored_failure_response(call: DialogView) -> tuple[bytes, Address] | No
         return response, address_from_sockaddr(sockaddr)
     except ValueError:
         return None
-
-
-def read_stored_cancels(call: DialogView) -> list[tuple[bytes, Address, bytes]]:
-    """Return the CANCELs that were pending when a call failed, each with its destination and our socket."""
-    encoded, cancels = call.get_optional_field(_FINAL_RESPONSE_EXTENSION_NAME), []
-    with suppress(ValueError):
-        offset = _encoded_size(_read_strings(encoded, 0, 2))
-        while offset < len(encoded):
-            socket, sockaddr, cancel = texts = _read_strings(encoded, offset, 3)
-            cancels.append((cancel, address_from_sockaddr(sockaddr), socket))
-            offset += _encoded_size(texts)
-    return cancels
 
 
 def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
@@ -331,17 +319,6 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
 
 def _needs_cancel(branch: Branch) -> bool:
     return branch.is_timed_out and branch.state != FINAL_RESPONSE_RECEIVED
-
-
-def _put_cancel(buffer: bytearray, offset: int, fork: Fork, branch: Branch) -> int:
-    """Write a branch's CANCEL into `buffer`, unless there is none or it is too large; return the offset after it."""
-    cancel = fork.worker.transaction_layer.find_client_transaction(branch.via_branch, "CANCEL")
-    if cancel is None or not 0 < len(cancel.datagram) <= _MAX_FINAL_RESPONSE_BYTES:
-        return offset
-    socket = fork.worker.server_identity.listeners[cancel.listener].hostport_with_uri_params
-    for text in (socket, cancel.address.sockaddr, cancel.datagram):
-        offset = _put_string(buffer, offset, text)
-    return offset
 
 
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:

@@ -312,7 +312,7 @@ class CallSetupFailover:
             # This node becomes the owner of a peer's call when it releases the media session.
             is_due = {call.node, call.owner_node} != {node} if of_peers else call.owner_node == node
             if is_due and self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id)):
-                resend_last_messages(self.worker, call, of_peers)
+                resend_last_messages(self.worker, call)
 
     def _is_awaiting_peer_resync(self) -> bool:
         """Return True while this node waits for its peer's changes after a long outage.

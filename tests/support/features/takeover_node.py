@@ -13,7 +13,7 @@ from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.gateways.failover import Gateways
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.features.gateway_calls import TRUNK, requests
-from workers.testing.fake_worker import Sent
+from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 from workers.testing.tables import without_descriptor
 
@@ -57,6 +57,7 @@ class Node(PolicyKit):
             profiles=["caller"],
             gateways={**TRUNK, "voicemail": voicemail},
         )
+        self.world.streams = (address("192.0.2.100:5060;transport=tcp"),)
         self.register("sip:bob@example.com", f"sip:bob@{BOB}")
         self.cluster = without_descriptor(SharedClusterState.create(None, 1, ["vip"]))
         self.cluster.set_sharing_tag_state(b"vip", 1, True)
