@@ -16,6 +16,7 @@ from proxy.dialog import layout
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.header import format_cdr_dialog_id
 from proxy.dialog.intervals import DialogTimerSettings
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
@@ -261,23 +262,25 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
         (PEERS_RESYNC_PENDING, 2_000, 500, False, True),
         (PEERS_IN_SYNC, 0, 500, False, False),
         (PEERS_RESYNC_PENDING, 60_000, 500, False, False),
-        (PEERS_RESYNC_PENDING, 2_000, 3_600_000, False, False),
+        (PEERS_RESYNC_PENDING, 2_000, 3_600_000, False, True),
         (PEERS_RESYNC_PENDING, 2_000, 500, True, False),
     ],
 )
-def test_pair_repeats_a_dialog_id_only_in_one_takeover(untagged, state, outage_ms, later_ms, has_tombstone, is_shared):
+def test_pair_repeats_a_dialog_id_only_in_a_takeover(untagged, state, outage_ms, later_ms, has_tombstone, is_shared):
     untagged.table.set_opensips_hash_size(4_096)
-    ids = set()
+    ids, cdr_ids = set(), set()
     for tracker, now_ms in ((untagged.one, WALL_MS), (untagged.two, WALL_MS + later_ms)):
         store = tracker.store
         store.rules = DialogTrackingSettings(node_id=store.rules.node_id, replicated=True)
         store.set_time(now_ms), set_peer_state(store.cluster, state)
         DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(now_ms - outage_ms, 0, 0)
         ids.add((call := tracker.create(invite(), b"s:1")).did)
+        cdr_ids.add(format_cdr_dialog_id(call.encoded_record).split(".", 1)[1])
         call.on_failure(486)
         remains = bytes(make_dialog_tombstone(call.encoded_record)) if has_tombstone else None
         store.table.commit(call.key, call.cas_token, remains, 0, 0)
     assert (len(ids) == 1) == is_shared
+    assert len(cdr_ids) == 2 or later_ms < 1_000
 
 
 @pytest.mark.parametrize("later_ms", [-500, 500])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
+from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.uac.resumption import resume_calls_soon
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport, parse_address
@@ -51,7 +52,9 @@ class Connections:
 
 def take_over(node: Node, connections=None):
     node.crash(resumes=False)
-    node.world.worker.open_connection_tables, node.takeover.own_node_and_pid = connections, (2, 999)
+    node.world.worker.open_connection_tables = connections
+    node.takeover.dialog_store.rules = DialogTrackingSettings(node_id=2, default_sharing_tag=b"vip", replicated=True)
+    node.takeover.own_node_and_pid = 2, node.takeover.own_node_and_pid[1]
     resume_calls_soon(node.world.worker, 0, lambda _: True)
     return node.set_active(True) + node.advance(1.4) + node.tick()
 
@@ -90,10 +93,7 @@ def test_ringing_phone_gets_its_cancel_on_its_new_connection(node, headers, endi
     other, desk = ring_two_phones(node, headers | ({"Direct": "1"} if ending == "408" else {}))
     assert (other.to.host.decode(), desk.to.transport) == (BOB, TCP)
     is_before_failover or connections.fail_over()
-    if ending == "answer":
-        node.answer(other, 200)
-    else:
-        node.advance(20.1 if is_before_failover else 18.7), node.tick(), node.advance(2)
+    node.answer(other, 200) if ending == "answer" else node.advance(20.5)
     is_before_failover and connections.fail_over()
     node.advance(absence_s + 0.1)
     address = connections.register("bob", DESK)
