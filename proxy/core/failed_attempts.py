@@ -8,6 +8,7 @@ import orjson
 
 from proxy.core.reject_reasons import CHALLENGE_STATUSES, explain_branch_failure
 from proxy.dialog.call_detail import decode_utf8_for_json
+from proxy.dialog.optional_fields import FAILED_ATTEMPTS_FIELD
 from proxy.shm.history_codec import MAX_SUMMARY_JSON_BYTES
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ def stage_failed_attempts(
 ) -> None:
     """Store the failed branches with the dialog's next write, unless the caller has got the only branch's status."""
     if len(branches) != 1 or branches[0].failure_status != final_status:
-        dialog.queue_optional_field_for_next_write(b"attempts", _encode_attempts(forwarding, branches))
+        dialog.queue_optional_field_for_next_write(FAILED_ATTEMPTS_FIELD, _encode_attempts(forwarding, branches))
 
 
 def _encode_attempts(forwarding: ForwardingState, branches: list[Branch]) -> bytes:

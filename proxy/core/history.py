@@ -11,8 +11,15 @@ from typing import TYPE_CHECKING
 from proxy.core.privacy import is_anonymous_uri
 from proxy.core.reject_reasons import CdrFields, is_challenge_meant_for_caller, record_branch_failure
 from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
-from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
+from proxy.dialog.default_cause import default_cause
+from proxy.dialog.optional_fields import (
+    CALLED_NUMBER_FIELD,
+    CAUSE_FIELD,
+    FAILURE_DETAILS_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+)
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
 
@@ -28,7 +35,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
     worker = request.worker
     if request.method not in ("INVITE", "REGISTER"):
         return
-    cause = cdr_fields.get(CAUSE_FIELD) or default_cause(cdr_fields.get(b"refuser", b""), status)
+    cause = cdr_fields.get(CAUSE_FIELD) or default_cause(cdr_fields.get(REJECTED_BY_FIELD, b""), status)
     if worker.load_shedder.shed_fraction and not worker.log.admit_event_in_overload(cause, worker.now):
         return
     message = request.message
@@ -44,10 +51,10 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
             extract_user_at_host(message.to_uri) if is_call else b"",
             request.source.hostport,
             message.call_id if is_call else b"",
-            cdr_fields.get(b"refuser", b""),
-            cdr_fields.get(b"phrase", b""),
-            cdr_fields.get(b"gateways", b""),
-            cdr_fields.get(b"number", b""),
+            cdr_fields.get(REJECTED_BY_FIELD, b""),
+            cdr_fields.get(REJECTION_PHRASE_FIELD, b""),
+            cdr_fields.get(GATEWAYS_TRIED_FIELD, b""),
+            cdr_fields.get(CALLED_NUMBER_FIELD, b""),
             status,
             details=cdr_fields.get(FAILURE_DETAILS_FIELD, b""),
             cause=cause,

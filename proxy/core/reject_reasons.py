@@ -9,8 +9,16 @@ from __future__ import annotations
 from proxy.core.branch import Branch
 from proxy.core.diagnosis import diagnose_branch, diagnose_local_rejection
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
-from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
+from proxy.dialog.default_cause import default_cause
+from proxy.dialog.optional_fields import (
+    CALLED_NUMBER_FIELD,
+    CAUSE_FIELD,
+    EMERGENCY_FIELD,
+    FAILURE_DETAILS_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+)
 from proxy.dialog.rejection_sources import (
     REJECTED_BY_GATEWAY,
     REJECTED_BY_PHONE,
@@ -69,7 +77,10 @@ def record_rejection(
     forwarding_state.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         fields[FAILURE_DETAILS_FIELD] = details
-    fields[b"refuser"], fields[b"phrase"] = (_truncate_cdr_field(rejected_by), _truncate_cdr_field(phrase))
+    fields[REJECTED_BY_FIELD], fields[REJECTION_PHRASE_FIELD] = (
+        _truncate_cdr_field(rejected_by),
+        _truncate_cdr_field(phrase),
+    )
     return fields
 
 
@@ -78,7 +89,10 @@ def record_branch_failure(forwarding_state: ForwardingState, branch: Branch) -> 
     phrase = b"" if branch.response is None else branch.response.reason
     # a challenge is not a rejection, so it has no source and is not counted
     if is_challenge_meant_for_caller(forwarding_state, branch):
-        return {**gateway_cdr_fields(forwarding_state, branch.target), b"phrase": _truncate_cdr_field(phrase)}
+        return {
+            **gateway_cdr_fields(forwarding_state, branch.target),
+            REJECTION_PHRASE_FIELD: _truncate_cdr_field(phrase),
+        }
     return record_rejection(forwarding_state, branch, b"", branch.status, phrase)
 
 
@@ -138,19 +152,19 @@ def gateway_cdr_fields(forwarding_state: ForwardingState, target: Target) -> Cdr
     """
     fields = {}
     if forwarding_state.gateways_tried is not None and len(forwarding_state.gateways_tried) == 1:
-        fields[b"gateways"] = forwarding_state.gateways_tried[0][1]
+        fields[GATEWAYS_TRIED_FIELD] = forwarding_state.gateways_tried[0][1]
     elif forwarding_state.gateways_tried is not None:
         names = [name for tried, name in forwarding_state.gateways_tried if tried is not target]
         names += [name for tried, name in forwarding_state.gateways_tried if tried is target]
-        fields[b"gateways"] = b" ".join(names)
+        fields[GATEWAYS_TRIED_FIELD] = b" ".join(names)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user
     except BadMessage:
         number = b""
     if number:
-        fields[b"number"] = _truncate_cdr_field(number)
+        fields[CALLED_NUMBER_FIELD] = _truncate_cdr_field(number)
         if forwarding_state.worker.emergency_call_matcher.has_emergency_request_uri(forwarding_state.message):
-            fields[b"sos"] = b"1"
+            fields[EMERGENCY_FIELD] = b"1"
     return fields
 
 

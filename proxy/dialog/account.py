@@ -6,6 +6,7 @@ import cython
 
 from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED, FLAGS_OFFSET, FROM_URI_INDEX
+from proxy.dialog.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.dialog.record import read_dialog_string
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD
 
@@ -16,7 +17,7 @@ if not cython.compiled:
 
 def read_caller_account(encoded_dialog: bytes) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
-    account = read_optional_field_value(encoded_dialog, b"account")
+    account = read_optional_field_value(encoded_dialog, CALLER_ACCOUNT_FIELD)
     if account or not get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
         return account
     return extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX))

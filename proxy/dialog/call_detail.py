@@ -13,11 +13,6 @@ import orjson
 from proxy.dialog.account import read_caller_account
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.clock_steps import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
-)
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
 from proxy.dialog.fields import read_optional_field_value
@@ -52,6 +47,25 @@ from proxy.dialog.layout import (
     VARIABLES_INDEX,
 )
 from proxy.dialog.nat import host_of
+from proxy.dialog.optional_fields import (
+    ATTEST_FIELD,
+    BRIDGE_FIELD,
+    CALLED_NUMBER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
+    FAILED_ATTEMPTS_FIELD,
+    FAILURE_DETAILS_FIELD,
+    FORWARDED_BY_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    MEDIA_STATS_FIELD,
+    ORIGID_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+    REMOTE_PHONES_FIELD,
+    TRANSFERRED_BY_FIELD,
+    VERSTAT_FIELD,
+)
 from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.recording import format_recording_for_cdr
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
@@ -128,18 +142,18 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     _add_json_string_to_cdr(b',"callee":', read_dialog_string(encoded_dialog, TO_URI_INDEX))
     account, forwarder = (
         read_caller_account(encoded_dialog),
-        read_optional_field_value(encoded_dialog, b"forwarded_by"),
+        read_optional_field_value(encoded_dialog, FORWARDED_BY_FIELD),
     )
     source = read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX)
-    bridge = read_optional_field_value(encoded_dialog, b"joined")
+    bridge = read_optional_field_value(encoded_dialog, BRIDGE_FIELD)
     _add_json_string_to_cdr(b',"account":', account)
     _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
-    _add_json_string_to_cdr(b',"transferred_by":', read_optional_field_value(encoded_dialog, b"transferred_by"))
+    _add_json_string_to_cdr(b',"transferred_by":', read_optional_field_value(encoded_dialog, TRANSFERRED_BY_FIELD))
     _add_json_string_to_cdr(b',"billed_to":', forwarder or account or host_of(source))
     _add_json_string_to_cdr(b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
     _add_json_string_to_cdr(b',"source":', source)
     destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
-    remote_phones = read_optional_field_value(encoded_dialog, b"remote")
+    remote_phones = read_optional_field_value(encoded_dialog, REMOTE_PHONES_FIELD)
     if remote_phones and leg_offset:
         phone = find_remote_phone(
             remote_phones, destination, read_leg_field(encoded_dialog, leg_offset, LEG_CONTACT_INDEX)
@@ -174,7 +188,7 @@ def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     """Append the CDR fields that say how the call ended and where it was routed."""
     p = encoded_dialog
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
-    rejected_by = EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"refuser")
+    rejected_by = EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTED_BY_FIELD)
     is_local = (
         reason == END_REASON_FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
     )
@@ -184,10 +198,10 @@ def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     _add_json_string_to_cdr(b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
     _add_json_string_to_cdr(b',"refused_by":', rejected_by)
     _add_json_string_to_cdr(
-        b',"phrase":', EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase")
+        b',"phrase":', EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTION_PHRASE_FIELD)
     )
-    _add_json_string_to_cdr(b',"gateways":', read_optional_field_value(encoded_dialog, b"gateways"))
-    return _add_json_string_to_cdr(b',"number":', read_optional_field_value(encoded_dialog, b"number"))
+    _add_json_string_to_cdr(b',"gateways":', read_optional_field_value(encoded_dialog, GATEWAYS_TRIED_FIELD))
+    return _add_json_string_to_cdr(b',"number":', read_optional_field_value(encoded_dialog, CALLED_NUMBER_FIELD))
 
 
 def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[bytes, ...]) -> int:
@@ -219,16 +233,16 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     if cause:
         _add_json_string_to_cdr(b',"cause":', cause)
     _add_reason_headers_to_cdr(encoded_dialog)
-    _add_stored_json_to_cdr(b',"failed_attempts":', read_optional_field_value(encoded_dialog, b"attempts"))
-    _add_stored_json_to_cdr(b',"media":', read_optional_field_value(encoded_dialog, b"heard"))
+    _add_stored_json_to_cdr(b',"failed_attempts":', read_optional_field_value(encoded_dialog, FAILED_ATTEMPTS_FIELD))
+    _add_stored_json_to_cdr(b',"media":', read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD))
     _add_other_answered_legs_to_cdr(encoded_dialog, leg_offset)
     attest, verstat = (
-        read_optional_field_value(encoded_dialog, b"attest"),
-        read_optional_field_value(encoded_dialog, b"verstat"),
+        read_optional_field_value(encoded_dialog, ATTEST_FIELD),
+        read_optional_field_value(encoded_dialog, VERSTAT_FIELD),
     )
     if attest or verstat:
         _add_json_string_to_cdr(b',"attest":', attest)
-        _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, b"origid"))
+        _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, ORIGID_FIELD))
         _add_json_string_to_cdr(b',"verstat":', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
     if flags & FLAG_RECORDED:
@@ -248,7 +262,7 @@ def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:
     """Append the Reason header of the BYE, CANCEL or failure response that ended the call, and its Q.850 cause."""
     prefix, reasons = b',"hangup_reason":', read_hangup_reason(encoded_dialog)
     if not reasons and not get_u64(encoded_dialog, ANSWERED_MS_OFFSET):
-        prefix, reasons = b',"details":', read_optional_field_value(encoded_dialog, b"details")
+        prefix, reasons = b',"details":', read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD)
     if not reasons:
         return 0
     _add_json_string_to_cdr(prefix, reasons)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.dialog import layout
 from proxy.dialog.fields import copy_with_optional_field
 from proxy.dialog.header import read_state
+from proxy.dialog.optional_fields import LAST_SEEN_FIELD
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.states import DialogState
 
@@ -30,7 +31,7 @@ class CallChangeFilter:
 
 def _fingerprint_without_pings(record: bytes) -> int:
     """Hash all but the record's version, its next check, the server's own CSeq numbers and the billing evidence."""
-    record = copy_with_optional_field(record, b"seen", b"")
+    record = copy_with_optional_field(record, LAST_SEEN_FIELD, b"")
     strings_at = layout.RECORD_HEADER_BYTES + record[layout.LEG_COUNT_OFFSET] * layout.LEG_HEADER_BYTES
     parts = [
         record[layout.DIALOG_ID_OFFSET : layout.NEXT_TIMER_CHECK_AT_S_OFFSET],

@@ -17,11 +17,6 @@ from proxy.dialog.fields import read_optional_field_value
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
-# optional fields
-CLOCK_ADJUSTMENT_AT_CALL_START_FIELD: Final = b"start_step"
-CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD: Final = b"answer_step"
-CLOCK_ADJUSTMENT_AT_CALL_END_FIELD: Final = b"end_step"
-
 # Header fields of the dialog table: the steady clock's base (0 if unset), and the last clock step.
 HEADER_OFFSET_OF_STEADY_CLOCK_BASE: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 128
 _HEADER_OFFSET_OF_LAST_CLOCK_STEP: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 136

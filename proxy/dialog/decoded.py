@@ -3,7 +3,7 @@
 The two dataclasses define everything that is known about a call. A field added to either is stored,
 merged, written to the database and replicated without further code. `_declare_int_field` and
 `_declare_string_field` fields have fixed positions in the binary layout. Fields added after version
-0.1.0 are optional fields (`declare_optional_field`), stored by name.
+0.1.0 are optional fields (optional_fields.py), stored by name.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from hashlib import blake2b
 from typing import Any, Final
 
-from proxy.dialog import layout
+from proxy.dialog import layout, optional_fields
 from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_field
 from proxy.dialog.states import END_REASON_TEXTS, DialogState, EndReason
 from proxy.errors import CorruptRecord
@@ -118,62 +118,45 @@ class DialogRecord:
     # From and To URIs as forwarded, if they were rewritten
     mangled_from_uri: bytes = _declare_string_field(layout.REWRITTEN_FROM_URI_INDEX)
     mangled_to_uri: bytes = _declare_string_field(layout.REWRITTEN_TO_URI_INDEX)
-    # media relay state of the call (proxy/features/media)
-    media_relay_state: bytes = declare_optional_field(b"media")
-    # JSON: RTP statistics per party, set when the call has ended
-    media_stats: bytes = declare_optional_field(b"heard")
+    media_relay_state: bytes = declare_optional_field(optional_fields.MEDIA_SESSION_FIELD)
+    media_stats: bytes = declare_optional_field(optional_fields.MEDIA_STATS_FIELD)
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: NameValuePairs = field(default_factory=list)
-    gateways_tried: bytes = declare_optional_field(b"gateways")  # names of the gateways that were tried
-    # the number as sent, unless the callee is a registered phone
-    outgoing_called_number: bytes = declare_optional_field(b"number")
-    # the source of the rejection (rejection_sources.py)
-    rejected_by: bytes = declare_optional_field(b"refuser")
-    rejection_phrase: bytes = declare_optional_field(b"phrase")  # reason phrase of the rejection
-    # the caller's user@domain, if From does not show it
-    caller_account: bytes = declare_optional_field(b"account")
-    # user@domain of the user whose phone redirected the call
-    forwarded_by: bytes = declare_optional_field(b"forwarded_by")
-    # topology hiding state (see `TopologyHidingState`)
-    topology_hiding: bytes = declare_optional_field(b"hidden")
-    # the Call-ID that callees see, if it was rewritten
-    callee_call_id: bytes = declare_optional_field(b"call_id")
-    # session timers of both legs (see `SessionTimer`)
-    session_timer_state: bytes = declare_optional_field(b"timers")
-    last_reinvite: bytes = declare_optional_field(b"asked")  # the last re-INVITE, in B2BUA mode
-    transferred_by: bytes = declare_optional_field(b"transferred_by")  # user@domain of the transferor
-    # which party has left, and the call that is bridged in its place (see `Bridge`)
-    bridge_state: bytes = declare_optional_field(b"joined")
-    # state of a transfer in progress (see `TransferState`)
-    transfer_state: bytes = declare_optional_field(b"plan")
-    transfer_count: bytes = declare_optional_field(b"plans")  # the transfers begun so far, in decimal
-    parking_state: bytes = declare_optional_field(b"parked")  # state of a parked call (see `ParkingState`)
-    # AoR of the binding that answered, if it differs from To
-    answered_by_aor: bytes = declare_optional_field(b"answered_by")
-    remote_phones: bytes = declare_optional_field(b"remote")  # see remote_phones.py
-    attest: bytes = declare_optional_field(b"attest")  # STIR/SHAKEN attestation level
-    origid: bytes = declare_optional_field(b"origid")  # STIR/SHAKEN origination identifier
-    verstat: bytes = declare_optional_field(b"verstat")  # result of the STIR/SHAKEN verification
-    # identity and privacy headers of each party (dialog_tracking/identity.py)
-    identity_headers: bytes = declare_optional_field(b"identity")
-    # the SDP origin last sent to each party (b2bua/sdp_origin.py)
-    sdp_origins: bytes = declare_optional_field(b"origins")
-    trunks: bytes = declare_optional_field(b"trunks")  # how to reach the gateways (trunk.py)
-    bye_retries: bytes = declare_optional_field(b"retries")  # see `ByeRetries`
-    last_seen: bytes = declare_optional_field(b"seen")  # see last_seen.py
-    address_changes: bytes = declare_optional_field(b"readdressed")  # see reachability.py
-    # the Unix times since which pings to the callee and to the caller have been undeliverable
-    unreachable_since: bytes = declare_optional_field(b"unreachable")
-    # set with `outgoing_called_number` if the received Request-URI was an emergency number, and
-    # for an anchored call with any mark of an emergency
-    emergency_mark: bytes = declare_optional_field(b"sos")
-    media_move: bytes = declare_optional_field(b"move")  # see `MediaMove`
-    media_before_move: bytes = declare_optional_field(b"before_move")  # the session to return to if that fails
-    media_node: bytes = declare_optional_field(b"media_node")  # the node that last moved the media
-    media_summary: bytes = declare_optional_field(b"moved")  # the moves, as the history shows them
-    failed_attempts: bytes = declare_optional_field(b"attempts")  # JSON, as in the CDR
-    caller_reason: bytes = declare_optional_field(b"caller_reason")  # the Reason header of its BYE or CANCEL
-    callee_reason: bytes = declare_optional_field(b"callee_reason")  # the Reason header of its BYE
+    gateways_tried: bytes = declare_optional_field(optional_fields.GATEWAYS_TRIED_FIELD)
+    outgoing_called_number: bytes = declare_optional_field(optional_fields.CALLED_NUMBER_FIELD)
+    rejected_by: bytes = declare_optional_field(optional_fields.REJECTED_BY_FIELD)
+    rejection_phrase: bytes = declare_optional_field(optional_fields.REJECTION_PHRASE_FIELD)
+    caller_account: bytes = declare_optional_field(optional_fields.CALLER_ACCOUNT_FIELD)
+    forwarded_by: bytes = declare_optional_field(optional_fields.FORWARDED_BY_FIELD)
+    topology_hiding: bytes = declare_optional_field(optional_fields.TOPOLOGY_HIDING_FIELD)
+    callee_call_id: bytes = declare_optional_field(optional_fields.CALLEE_CALL_ID_FIELD)
+    session_timer_state: bytes = declare_optional_field(optional_fields.SESSION_TIMERS_FIELD)
+    last_reinvite: bytes = declare_optional_field(optional_fields.LAST_REINVITE_FIELD)
+    transferred_by: bytes = declare_optional_field(optional_fields.TRANSFERRED_BY_FIELD)
+    bridge_state: bytes = declare_optional_field(optional_fields.BRIDGE_FIELD)
+    transfer_state: bytes = declare_optional_field(optional_fields.TRANSFER_FIELD)
+    transfer_count: bytes = declare_optional_field(optional_fields.TRANSFER_COUNT_FIELD)
+    parking_state: bytes = declare_optional_field(optional_fields.PARKING_FIELD)
+    answered_by_aor: bytes = declare_optional_field(optional_fields.ANSWERED_BY_FIELD)
+    remote_phones: bytes = declare_optional_field(optional_fields.REMOTE_PHONES_FIELD)
+    attest: bytes = declare_optional_field(optional_fields.ATTEST_FIELD)
+    origid: bytes = declare_optional_field(optional_fields.ORIGID_FIELD)
+    verstat: bytes = declare_optional_field(optional_fields.VERSTAT_FIELD)
+    identity_headers: bytes = declare_optional_field(optional_fields.IDENTITY_HEADERS_FIELD)
+    sdp_origins: bytes = declare_optional_field(optional_fields.SDP_ORIGINS_FIELD)
+    trunks: bytes = declare_optional_field(optional_fields.TRUNKS_FIELD)
+    bye_retries: bytes = declare_optional_field(optional_fields.BYE_RETRIES_FIELD)
+    last_seen: bytes = declare_optional_field(optional_fields.LAST_SEEN_FIELD)
+    address_changes: bytes = declare_optional_field(optional_fields.ADDRESS_CHANGES_FIELD)
+    unreachable_since: bytes = declare_optional_field(optional_fields.UNREACHABLE_FIELD)
+    emergency_mark: bytes = declare_optional_field(optional_fields.EMERGENCY_FIELD)
+    media_move: bytes = declare_optional_field(optional_fields.MEDIA_MOVE_FIELD)
+    media_before_move: bytes = declare_optional_field(optional_fields.MEDIA_BEFORE_MOVE_FIELD)
+    media_node: bytes = declare_optional_field(optional_fields.MEDIA_NODE_FIELD)
+    media_summary: bytes = declare_optional_field(optional_fields.MEDIA_SUMMARY_FIELD)
+    failed_attempts: bytes = declare_optional_field(optional_fields.FAILED_ATTEMPTS_FIELD)
+    caller_reason: bytes = declare_optional_field(optional_fields.CALLER_REASON_FIELD)
+    callee_reason: bytes = declare_optional_field(optional_fields.CALLEE_REASON_FIELD)
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
     # optional fields of later versions

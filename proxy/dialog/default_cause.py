@@ -5,8 +5,6 @@ from typing import Final
 from proxy.dialog import rejection_sources as sources
 from proxy.limits import causes
 
-CAUSE_FIELD: Final = b"cause"  # optional field of a dialog record
-
 _CAUSE_BY_REMOTE_STATUS: Final = {
     status: cause
     for cause, statuses in {

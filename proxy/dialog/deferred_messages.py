@@ -33,18 +33,18 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.dialog import layout
-from proxy.dialog.clock_steps import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-    decode_clock_step,
-    encode_clock_step,
-    read_system_clock_jump_ms,
-)
+from proxy.dialog.clock_steps import decode_clock_step, encode_clock_step, read_system_clock_jump_ms
 from proxy.dialog.cseq_shift import set_initial_cseq_shift
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.fields import copy_with_optional_field
 from proxy.dialog.header import read_time_without_clock_jumps_ms
+from proxy.dialog.optional_fields import (
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+)
 from proxy.dialog.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id
@@ -359,7 +359,7 @@ def _copy_ended_by_failure_response(
     may_be_ended = payload[layout.STATE_OFFSET] != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
     if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
-    for name in (b"refuser", b"phrase"):
+    for name in (REJECTED_BY_FIELD, REJECTION_PHRASE_FIELD):
         payload = copy_with_optional_field(payload, name, b"")
     draft = bytearray(payload)
     is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED

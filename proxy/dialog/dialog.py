@@ -13,11 +13,7 @@ from typing import Any, Unpack
 
 import cython
 
-from proxy.dialog.clock_steps import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-    encode_clock_step,
-)
+from proxy.dialog.clock_steps import encode_clock_step
 from proxy.dialog.cseq_shift import note_received_cseq
 from proxy.dialog.fields import (
     copy_dialog_with_profile_added,
@@ -42,6 +38,11 @@ from proxy.dialog.layout import (
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
     WRITE_FAILED_SENTINEL,
+)
+from proxy.dialog.optional_fields import (
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    REJECTED_BY_FIELD,
 )
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.reachability import put_address_time_ms
@@ -458,7 +459,7 @@ class Dialog(DialogView):
         response.
         """
         if reason == END_REASON_FAILED:
-            rejected_by = (self.staged_optional_fields or {}).get(b"refuser", EMPTY_BYTES)
+            rejected_by = (self.staged_optional_fields or {}).get(REJECTED_BY_FIELD, EMPTY_BYTES)
             ringing_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
             if (
                 not rejected_by

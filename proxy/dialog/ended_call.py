@@ -9,12 +9,8 @@ import cython
 import orjson
 
 from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.clock_steps import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-)
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.default_cause import CAUSE_FIELD, default_cause
+from proxy.dialog.default_cause import default_cause
 from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.layout import (
@@ -33,6 +29,23 @@ from proxy.dialog.layout import (
     SOURCE_ADDRESS_INDEX,
     TO_URI_INDEX,
 )
+from proxy.dialog.optional_fields import (
+    CALLED_NUMBER_FIELD,
+    CALLEE_REASON_FIELD,
+    CALLER_ACCOUNT_FIELD,
+    CALLER_REASON_FIELD,
+    CAUSE_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    FAILED_ATTEMPTS_FIELD,
+    FAILURE_DETAILS_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    MEDIA_STATS_FIELD,
+    MEDIA_SUMMARY_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+    TRANSFERRED_BY_FIELD,
+)
 from proxy.dialog.record import read_dialog_string
 from proxy.dialog.recording import format_recording_for_history
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
@@ -46,8 +59,6 @@ if not cython.compiled:
 
 _HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
 STATUS_OK = 200
-# optional field of a failed call: the Reason and Warning headers of the response
-FAILURE_DETAILS_FIELD = b"details"
 EMPTY_BYTES = b""
 _CAUSE_BY_END_REASON = {
     int(EndReason.LIFETIME_TIMEOUT): causes.MAX_DURATION,
@@ -58,9 +69,9 @@ _CAUSE_BY_END_REASON = {
 END_REASON_NAMES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
 _SUMMARY_BY_END_REASON = tuple(encode_summary((name, b"", b"", b"")) for name in END_REASON_NAMES)
 _REASON_FIELD_BY_END_REASON = {
-    int(EndReason.DOWNSTREAM_BYE): b"caller_reason",
-    int(EndReason.CANCELLED): b"caller_reason",
-    int(EndReason.UPSTREAM_BYE): b"callee_reason",
+    int(EndReason.DOWNSTREAM_BYE): CALLER_REASON_FIELD,
+    int(EndReason.CANCELLED): CALLER_REASON_FIELD,
+    int(EndReason.UPSTREAM_BYE): CALLEE_REASON_FIELD,
 }
 _AUDIO_OVERDUE_MS = 2_000
 _MEDIA_STATISTICS_WAIT_S = 15
@@ -73,19 +84,19 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
     p = encoded_dialog = call.encoded_record
     is_answered = get_u64(p, ANSWERED_MS_OFFSET) > 0
     is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
-    account = read_optional_field_value(encoded_dialog, b"account")
+    account = read_optional_field_value(encoded_dialog, CALLER_ACCOUNT_FIELD)
     texts = (
         account if is_anonymous else extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
         extract_user_at_host(read_dialog_string(encoded_dialog, TO_URI_INDEX)),
         read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX),
         call.call_id,
-        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"refuser"),
-        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase"),
-        read_optional_field_value(encoded_dialog, b"gateways"),
-        read_optional_field_value(encoded_dialog, b"number"),
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTED_BY_FIELD),
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTION_PHRASE_FIELD),
+        read_optional_field_value(encoded_dialog, GATEWAYS_TRIED_FIELD),
+        read_optional_field_value(encoded_dialog, CALLED_NUMBER_FIELD),
         EMPTY_BYTES if is_anonymous else account,
-        read_optional_field_value(encoded_dialog, b"transferred_by"),
-        read_optional_field_value(encoded_dialog, b"moved" if is_answered else FAILURE_DETAILS_FIELD),
+        read_optional_field_value(encoded_dialog, TRANSFERRED_BY_FIELD),
+        read_optional_field_value(encoded_dialog, MEDIA_SUMMARY_FIELD if is_answered else FAILURE_DETAILS_FIELD),
     )
     if is_answered and get_u32(p, FLAGS_OFFSET) & FLAG_RECORDED:
         texts = (*texts[:-1], b", ".join(filter(None, (texts[-1], format_recording_for_history(encoded_dialog)))))
@@ -97,7 +108,7 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
 
 def _encode_summary(encoded_dialog: bytes, is_answered: bool) -> bytes:
     reason, header = get_u16(encoded_dialog, END_REASON_OFFSET), read_hangup_reason(encoded_dialog)
-    attempts = read_optional_field_value(encoded_dialog, b"attempts")
+    attempts = read_optional_field_value(encoded_dialog, FAILED_ATTEMPTS_FIELD)
     media = _read_media_summary(encoded_dialog) if is_answered else EMPTY_BYTES
     if header or attempts or media:
         return encode_summary((END_REASON_NAMES[reason], header, attempts, media))
@@ -112,7 +123,7 @@ def _read_duration_ms(encoded_dialog: bytes) -> int:
 
 def _read_media_summary(encoded_dialog: bytes) -> bytes:
     """Return the CDR's `media`, without its moves and recordings if it is too long for the history."""
-    media = read_optional_field_value(encoded_dialog, b"heard")
+    media = read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD)
     if not media or len(media) <= MAX_SUMMARY_JSON_BYTES:
         return media
     try:
@@ -132,9 +143,9 @@ def add_gateway_durations(calls: Sequence[DialogView], durations_ms: defaultdict
     """List the duration of each ended call that a gateway has answered, under the CDR's `gateways`."""
     for call in calls:
         record = call.encoded_record
-        gateways = read_optional_field_value(record, b"gateways")
+        gateways = read_optional_field_value(record, GATEWAYS_TRIED_FIELD)
         # Without a number, a phone has answered after the gateways failed.
-        if gateways and get_u64(record, ANSWERED_MS_OFFSET) and read_optional_field_value(record, b"number"):
+        if gateways and get_u64(record, ANSWERED_MS_OFFSET) and read_optional_field_value(record, CALLED_NUMBER_FIELD):
             durations_ms[gateways].append(_read_duration_ms(record))
 
 
@@ -151,18 +162,21 @@ def read_failure_cause(encoded_dialog: bytes) -> bytes:
     p = encoded_dialog
     answered_ms, flags = get_u64(p, ANSWERED_MS_OFFSET), get_u32(p, FLAGS_OFFSET)
     if not answered_ms:
-        rejected_by, status = read_optional_field_value(encoded_dialog, b"refuser"), get_u16(p, END_STATUS_CODE_OFFSET)
+        rejected_by, status = (
+            read_optional_field_value(encoded_dialog, REJECTED_BY_FIELD),
+            get_u16(p, END_STATUS_CODE_OFFSET),
+        )
         stored = read_optional_field_value(encoded_dialog, CAUSE_FIELD) if rejected_by else EMPTY_BYTES
         return stored or (default_cause(rejected_by, status) if status else EMPTY_BYTES)
     if flags & FLAG_ACK_MISSING:
         return causes.NO_ACK
     cause = _CAUSE_BY_END_REASON.get(get_u16(p, END_REASON_OFFSET), EMPTY_BYTES)
-    if cause and b'"lost":true' in read_optional_field_value(encoded_dialog, b"heard"):
+    if cause and b'"lost":true' in read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD):
         return causes.MEDIA_LOST
     # the audio of a bridged call may have been counted for the other call
     if cause or flags & FLAG_HAS_BRIDGE_STATE or get_u64(p, ENDED_MS_OFFSET) < answered_ms + _AUDIO_OVERDUE_MS:
         return cause
-    media = read_optional_field_value(encoded_dialog, b"heard")
+    media = read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD)
     if not media or b'"on_hold":' in media:
         return EMPTY_BYTES
     silent_parties = media.count(b'"packets":0')

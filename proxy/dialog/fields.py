@@ -1,7 +1,6 @@
 """Access to two lists in an encoded dialog record: its optional fields and its dialog profiles.
 
-Optional fields are values that are stored by name; `declare_optional_field` in
-decoded.py declares them. A missing optional field reads as empty. For fields with a fixed
+Optional fields are values that are stored by name; optional_fields.py declares them. For fields with a fixed
 position, use record.py and the offsets in layout.py.
 """
 

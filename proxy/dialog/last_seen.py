@@ -6,10 +6,14 @@ It is stored as milliseconds since the answer, so that a step of the system cloc
 from __future__ import annotations
 
 from proxy.dialog import layout
-from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
 from proxy.dialog.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import read_time_without_clock_jumps_ms
+from proxy.dialog.optional_fields import (
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    LAST_SEEN_FIELD,
+)
 from proxy.dialog.outage import Outage
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import Party
@@ -34,7 +38,7 @@ def is_witness(party: Party) -> bool:
 
 def store_last_seen(dialog: Dialog) -> None:
     """Record that the gateway still has the call."""
-    dialog.update_or_retry(type(dialog).put_optional_field, b"seen", b"%d" % _ms_since_answer(dialog))
+    dialog.update_or_retry(type(dialog).put_optional_field, LAST_SEEN_FIELD, b"%d" % _ms_since_answer(dialog))
 
 
 def on_answer_retransmitted(dialog: Dialog) -> None:

@@ -37,7 +37,7 @@ A route set holds the comma-separated Route values from this server to that part
 without our own. A socket is the configured host and port of our listener.
 
 Variables, profiles and optional fields are lists of: u8 length, name, u16 length, value. Optional
-fields (`declare_optional_field`) did not exist in version 0.1.0. That version preserves them when
+fields (optional_fields.py) did not exist in version 0.1.0. That version preserves them when
 it copies a record, drops them when it re-encodes one, and leaves their length without the data in a
 tombstone.
 """

@@ -5,23 +5,19 @@ Each field holds one number for the callee and one for the caller.
 
 from __future__ import annotations
 
-from typing import Final
-
 from proxy.dialog.decoded import decode_numbers
+from proxy.dialog.optional_fields import ADDRESS_CHANGES_FIELD, UNREACHABLE_FIELD
 from proxy.dialog.view import Party
-
-UNREACHABLE_FIELD: Final = b"unreachable"
-_MOVED_FIELD: Final = b"readdressed"
 
 
 def read_address_time_ms(party: Party) -> int:
     """Return the Unix time of the request from which the record has a party's address."""
-    return _read(party, _MOVED_FIELD) or party.dialog.created_ms
+    return _read(party, ADDRESS_CHANGES_FIELD) or party.dialog.created_ms
 
 
 def put_address_time_ms(party: Party, now_ms: int) -> bool:
     """Record that a party's own request has changed its address. Return False if nothing changes."""
-    return _put(party, _MOVED_FIELD, now_ms)
+    return _put(party, ADDRESS_CHANGES_FIELD, now_ms)
 
 
 def put_new_address(party: Party, nat_address: bytes, socket: bytes, since_ms: int) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-REMOTE_PHONES_FIELD: Final = b"remote"
 _MAX_FIELD_BYTES: Final = 2_048
 
 

@@ -45,7 +45,6 @@ from zlib import crc32
 import cython
 
 from proxy.dialog.call_identity import CallTimes, is_same_call
-from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
 from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.header import read_time_without_clock_jumps_ms
 from proxy.dialog.layout import (
@@ -101,6 +100,15 @@ from proxy.dialog.layout import (
     STRING_FIELD_COUNT,
     STRING_LENGTHS_OFFSET,
 )
+from proxy.dialog.optional_fields import (
+    BRIDGE_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    MEDIA_MOVE_FIELD,
+    TRANSFER_COUNT_FIELD,
+    TRANSFER_FIELD,
+    MergeRule,
+    list_fields_merged,
+)
 from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability, confidence_that_call_was_answered
 from proxy.dialog.record import (
     copy_with_added_leg,
@@ -151,10 +159,7 @@ _CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
         LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     ),
 )
-# optional fields that are written together with the 2xx
-_FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
-# optional fields that the SDP answer in a 2xx changes, and later offers too
-_MEDIA_FIELDS = (b"media", b"media_node", b"move", b"before_move")
+_FIELDS_BY_MERGE_RULE = {rule: list_fields_merged(rule) for rule in MergeRule}
 _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
@@ -216,7 +221,7 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
 
 def _is_bridged(encoded_dialog: bytes) -> bool:
     """Return True if a transfer or parking has permanently replaced one party of a call."""
-    return len(read_optional_field_value(encoded_dialog, b"joined")) > 0
+    return len(read_optional_field_value(encoded_dialog, BRIDGE_FIELD)) > 0
 
 
 def _is_same_call(remote: bytes, local: bytes) -> bool:
@@ -274,6 +279,13 @@ def cdr_write_status(encoded_dialog: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(encoded_dialog, FLAGS_OFFSET)
     return 2 if flags & FLAG_CDR_WRITTEN else 1 if flags & FLAG_CDR_WRITE_STARTED else 0
+
+
+def _copy_fields(winner: bytes, loser: bytes, rule: MergeRule) -> bytes:
+    """Return `winner` with the loser's values of the optional fields that have this merge rule."""
+    for name in _FIELDS_BY_MERGE_RULE[rule]:
+        winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    return winner
 
 
 def _merge_2xx_details_of_dialog(winner: bytes, loser: bytes) -> bytes:
@@ -334,11 +346,7 @@ def _with_earlier_answer_time(winner: bytes, leg_offset: int, loser: bytes, lose
     if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET):
         return immutable_copy(draft)
     put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
-    return copy_with_optional_field(
-        immutable_copy(draft),
-        CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-        read_optional_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD),
-    )
+    return _copy_fields(immutable_copy(draft), loser, MergeRule.WITH_ANSWER_TIME)
 
 
 def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int) -> bytes:
@@ -359,13 +367,11 @@ def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser
     ):
         if field == LEG_ROUTES_INDEX or not read_leg_field(winner, leg_offset, field):
             winner = replace_leg_field(winner, leg_offset, field, read_leg_field(loser, loser_leg_offset, field))
-    for name in _FIELDS_WRITTEN_WITH_2XX:
-        winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    winner = _copy_fields(winner, loser, MergeRule.WITH_2XX)
     is_anchored = get_u32(winner, FLAGS_OFFSET) & get_u32(loser, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY != 0
     has_later_request = _has_higher_cseq(loser, loser_leg_offset, winner, leg_offset)
-    if is_anchored and not has_later_request and not read_optional_field_value(winner, b"move"):
-        for name in _MEDIA_FIELDS:
-            winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    if is_anchored and not has_later_request and not read_optional_field_value(winner, MEDIA_MOVE_FIELD):
+        winner = _copy_fields(winner, loser, MergeRule.WITH_SDP_ANSWER)
     draft = mutable_copy(winner)
     draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
@@ -414,11 +420,7 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
         put_u32(
             draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT
         )
-    return copy_with_optional_field(
-        immutable_copy(draft),
-        CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-        read_optional_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD),
-    )
+    return _copy_fields(immutable_copy(draft), loser, MergeRule.WITH_END_TIME)
 
 
 def _add_missed_transfer(winner: bytes, loser: bytes) -> bytes:
@@ -426,12 +428,15 @@ def _add_missed_transfer(winner: bytes, loser: bytes) -> bytes:
 
     The rest of `winner` stays, because its node may have moved the media.
     """
-    count, known_count = read_optional_field_value(loser, b"plans"), read_optional_field_value(winner, b"plans")
-    transfer = read_optional_field_value(loser, b"plan")
+    count, known_count = (
+        read_optional_field_value(loser, TRANSFER_COUNT_FIELD),
+        read_optional_field_value(winner, TRANSFER_COUNT_FIELD),
+    )
+    transfer = read_optional_field_value(loser, TRANSFER_FIELD)
     is_missed = (len(count), count) > (len(known_count), known_count)
-    if not (transfer and is_missed) or read_optional_field_value(winner, b"plan"):
+    if not (transfer and is_missed) or read_optional_field_value(winner, TRANSFER_FIELD):
         return winner
-    draft = bytearray(copy_with_optional_field(copy_with_optional_field(winner, b"plan", transfer), b"plans", count))
+    draft = bytearray(_copy_fields(winner, loser, MergeRule.WITH_TRANSFER))
     put_u32(draft, FLAGS_OFFSET, get_u32(winner, FLAGS_OFFSET) | FLAG_HAS_BRIDGE_STATE)
     put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, get_u32(loser, NEXT_TIMER_CHECK_AT_S_OFFSET))
     return bytes(draft)

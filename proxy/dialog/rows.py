@@ -36,6 +36,7 @@ from proxy.dialog.opensips_fields import (
     parse_opensips_list,
     restore_opensips_only_fields_in_row,
 )
+from proxy.dialog.optional_fields import FAILURE_RESPONSE_FIELD, PENDING_CANCELS_FIELD, SETUP_STATE_FIELD
 from proxy.dialog.record_checks import NAME_VALUE_LENGTH_PREFIX_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
@@ -353,10 +354,12 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
         contact_variables_for_topology_hiding(opensips_data) + pairs,
         integer_variable_names(opensips_data) if opensips_data else (),
     )
-    payload = copy_with_optional_field(encode_dialog_record(record), b"response", b"")  # only for a replacement worker
-    payload = copy_with_optional_field(payload, b"cancels", b"")
+    payload = copy_with_optional_field(
+        encode_dialog_record(record), FAILURE_RESPONSE_FIELD, b""
+    )  # only for a replacement worker
+    payload = copy_with_optional_field(payload, PENDING_CANCELS_FIELD, b"")
     if record.state > DialogState.EARLY:  # the setup state holds the whole INVITE
-        payload = copy_with_optional_field(payload, b"branches", b"")
+        payload = copy_with_optional_field(payload, SETUP_STATE_FIELD, b"")
     free_bytes = (
         MAX_VARS_COLUMN_BYTES - len(prefix) - len(variables) - len(DIALOG_VAR_FOR_ENCODED_RECORD) - 16
     ) // 4 * 3 - len(record.key)

@@ -11,6 +11,7 @@ from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
+from proxy.dialog.optional_fields import AGREED_TIMER_FIELD
 from proxy.dialog.session_timers import (
     SessionTimer,
     decode_session_timers,
@@ -30,7 +31,6 @@ from proxy.sip.message import Message
 
 MIN_SESSION_EXPIRES_S: Final = 90  # §5
 TIMER_OPTION_TAG: Final = b"timer"
-AGREED_TIMER_FIELD: Final = b"se"  # the dialog record's optional field for an `AgreedTimer`
 _REFRESH_MARGIN_S: Final = 5
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import cython
 
+from proxy.dialog.optional_fields import TOPOLOGY_HIDING_FIELD
 from proxy.dialog.view import DialogView, Party
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
@@ -32,7 +33,7 @@ _CSEQ_OFFSET_KEY_SUFFIX = b"\0"
 DIRECTION_TO_CALLER = b"1"
 DIRECTION_TO_CALLEE = b"2"
 HIDING_STATE_FIELD_COUNT = 5
-_HIDING_FIELD = b"hidden"  # has an entry per callee tag, and one with an empty name for all callees
+_HIDING_FIELD = TOPOLOGY_HIDING_FIELD  # a C variable (see the .pxd)
 
 
 class TopologyHidingState:

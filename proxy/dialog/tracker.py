@@ -16,7 +16,7 @@ from typing import Any
 import cython
 
 from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_START_FIELD, encode_clock_step
+from proxy.dialog.clock_steps import encode_clock_step
 from proxy.dialog.deferred_messages import (
     MessageAwaitingDialog,
     on_unmatched_ack_or_bye,
@@ -41,6 +41,7 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
+from proxy.dialog.optional_fields import ANY_DIALOG_ID_FIELD, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import (
     dialog_key,
@@ -76,7 +77,6 @@ _U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_RECORD_WRITE_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
 _RETRANSMISSION_WINDOW_MS = 32_000
-ANY_DIALOG_ID_FIELD = b"any_did"  # set if the parties may use the Record-Route of a failed node
 
 
 class DialogTracker:

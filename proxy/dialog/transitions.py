@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_system_clock_jump_ms
+from proxy.dialog.clock_steps import read_system_clock_jump_ms
 from proxy.dialog.deadlines import FLAGS_NEEDING_CHECK_BEFORE_EXPIRY, OPTIONS_PING_FLAGS, next_dialog_timer_deadline
 from proxy.dialog.intervals import ACK_TIMEOUT_S, BYE_RECHECK_INTERVAL_S
 from proxy.dialog.layout import (
@@ -57,6 +57,7 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     TIMEOUT_AT_S_OFFSET,
 )
+from proxy.dialog.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
 from proxy.dialog.record import (
     copy_with_added_leg,
     end_all_legs,

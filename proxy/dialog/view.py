@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
 import cython
 
-from proxy.dialog import layout
+from proxy.dialog import layout, optional_fields
 from proxy.dialog.account import read_caller_account
 from proxy.dialog.bridge import Bridge, CallPartyReference, ParkingState, TransferState
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
@@ -186,29 +186,29 @@ class DialogView:
     mangled_to_uri = _Text(layout.REWRITTEN_TO_URI_INDEX)
     sharing_tag = _Text(layout.SHARING_TAG_INDEX)
     source = _Text(layout.SOURCE_ADDRESS_INDEX)
-    caller_account = _Optional(b"account")
-    forwarded_by = _Optional(b"forwarded_by")
-    transferred_by = _Optional(b"transferred_by")
-    answered_by_aor = _Optional(b"answered_by")
-    gateways_tried = _Optional(b"gateways")
-    outgoing_called_number = _Optional(b"number")
-    rejection_phrase = _Optional(b"phrase")
-    remote_phones = _Optional(b"remote")
-    media_relay_state = _Optional(b"media")
-    media_stats = _Optional(b"heard")
-    media_move = _Optional(b"move")
-    media_before_move = _Optional(b"before_move")
-    media_node = _Optional(b"media_node")
-    media_summary = _Optional(b"moved")
-    emergency_mark = _Optional(b"sos")
-    callee_call_id = _Optional(b"call_id")
-    session_timer_state = _Optional(b"timers")
-    bridge_state = _Optional(b"joined")
-    transfer_state = _Optional(b"plan")
-    transfer_count = _Optional(b"plans")
-    parking_state = _Optional(b"parked")
-    bye_retries = _Optional(b"retries")
-    last_seen = _Optional(b"seen")
+    caller_account = _Optional(optional_fields.CALLER_ACCOUNT_FIELD)
+    forwarded_by = _Optional(optional_fields.FORWARDED_BY_FIELD)
+    transferred_by = _Optional(optional_fields.TRANSFERRED_BY_FIELD)
+    answered_by_aor = _Optional(optional_fields.ANSWERED_BY_FIELD)
+    gateways_tried = _Optional(optional_fields.GATEWAYS_TRIED_FIELD)
+    outgoing_called_number = _Optional(optional_fields.CALLED_NUMBER_FIELD)
+    rejection_phrase = _Optional(optional_fields.REJECTION_PHRASE_FIELD)
+    remote_phones = _Optional(optional_fields.REMOTE_PHONES_FIELD)
+    media_relay_state = _Optional(optional_fields.MEDIA_SESSION_FIELD)
+    media_stats = _Optional(optional_fields.MEDIA_STATS_FIELD)
+    media_move = _Optional(optional_fields.MEDIA_MOVE_FIELD)
+    media_before_move = _Optional(optional_fields.MEDIA_BEFORE_MOVE_FIELD)
+    media_node = _Optional(optional_fields.MEDIA_NODE_FIELD)
+    media_summary = _Optional(optional_fields.MEDIA_SUMMARY_FIELD)
+    emergency_mark = _Optional(optional_fields.EMERGENCY_FIELD)
+    callee_call_id = _Optional(optional_fields.CALLEE_CALL_ID_FIELD)
+    session_timer_state = _Optional(optional_fields.SESSION_TIMERS_FIELD)
+    bridge_state = _Optional(optional_fields.BRIDGE_FIELD)
+    transfer_state = _Optional(optional_fields.TRANSFER_FIELD)
+    transfer_count = _Optional(optional_fields.TRANSFER_COUNT_FIELD)
+    parking_state = _Optional(optional_fields.PARKING_FIELD)
+    bye_retries = _Optional(optional_fields.BYE_RETRIES_FIELD)
+    last_seen = _Optional(optional_fields.LAST_SEEN_FIELD)
 
     def __init__(self, key: bytes, payload: bytes) -> None:
         self.key, self.encoded_record = key, payload
@@ -480,7 +480,7 @@ class Party:
 
     def stored_trunk(self) -> Trunk | None:
         """Return how to connect to a gateway; None for a phone, and for a gateway whose address is enough."""
-        if not self.is_gateway() or not self.dialog.get_optional_field(b"trunks"):
+        if not self.is_gateway() or not self.dialog.get_optional_field(optional_fields.TRUNKS_FIELD):
             return None
-        encoded = self.dialog.get_entry(b"trunks", b"" if self.is_caller else host_of(self.address))
+        encoded = self.dialog.get_entry(optional_fields.TRUNKS_FIELD, b"" if self.is_caller else host_of(self.address))
         return Trunk.decode(encoded) if encoded else None

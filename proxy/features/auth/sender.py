@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.features.auth.authentication import Authentication, authorize
 from proxy.features.auth.subscriber import is_suspended
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
@@ -78,4 +79,6 @@ def record_billing_account(request: ProxyRequest, user: User) -> None:
     if forwarding.is_invite or request.method in ("REFER", "MESSAGE"):
         forwarding.authenticated_caller = user.aor
     if forwarding.is_invite and forwarding.dialog is not None and not request.in_dialog:
-        forwarding.dialog.update_or_retry(Dialog.put_optional_field, b"account", forwarding.authenticated_caller)
+        forwarding.dialog.update_or_retry(
+            Dialog.put_optional_field, CALLER_ACCOUNT_FIELD, forwarding.authenticated_caller
+        )

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.branch import Branch
 from proxy.core.branch_states import PROCEEDING
 from proxy.dialog.bridge import ParkingState
+from proxy.dialog.optional_fields import ANSWERED_BY_FIELD
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.parking import answer_retrieving_call
@@ -48,7 +49,7 @@ def _answer_branch(
         fork.close_branch(branch, 487, None, now)  # a callee or another pickup was faster
         return
     uas.become_callee(dialog, ParkingState(expires_at=worker.wall + _UNRETRIEVED_CALL_TIMEOUT_S))
-    dialog.set_optional_field(b"answered_by", user)
+    dialog.set_optional_field(ANSWERED_BY_FIELD, user)
     branch.state, branch.via_branch = PROCEEDING, forwarding.make_via_branch(branch.target, 0)
     branch.destination, branch.listener = address, forwarding.listener
     invite = parse(forwarding.build_branch_request(branch.target, branch.via_branch, branch.listener, 1))

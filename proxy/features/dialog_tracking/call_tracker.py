@@ -15,6 +15,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import CALLEE_REASON_FIELD, CALLER_REASON_FIELD
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -154,7 +155,7 @@ class CallTracker(DialogObserver):
             check_sender(forwarding_state, dialog.sender())
         elif forwarding_state.message.has(REASON) and dialog.has_leg() and dialog.is_live:
             # Each party has its own field, because BYEs may cross.
-            field = b"caller_reason" if dialog.from_caller else b"callee_reason"
+            field = CALLER_REASON_FIELD if dialog.from_caller else CALLEE_REASON_FIELD
             dialog.set_optional_field(field, join_reasons(forwarding_state.message.headers(REASON)))
         if forwarding_state.topology_hiding_state is not None and forwarding_state.topology_hiding_state.is_b2bua:
             reject_conflicting_in_dialog_request(forwarding_state, dialog)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
+from proxy.dialog.optional_fields import ANSWERED_BY_FIELD, CALLED_NUMBER_FIELD, REMOTE_PHONES_FIELD
+from proxy.dialog.remote_phones import encode_remote_phones
 from proxy.errors import BadMessage
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
@@ -39,10 +40,10 @@ def set_callee_cdr_fields(
     ):
         dialog.staged_optional_fields = gateway_cdr_fields(forwarding_state, target)
         if target.methods:  # an earlier branch may have stored a number
-            dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
+            dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
     if target.aor and not _to_uri_matches_aor(forwarding_state, target.aor):
         staged = dialog.staged_optional_fields or {}
-        dialog.staged_optional_fields = {**staged, b"answered_by": target.aor}
+        dialog.staged_optional_fields = {**staged, ANSWERED_BY_FIELD: target.aor}
     if target.remote_binding is not None:
         phone = describe_remote_phone(forwarding_state.worker, target)
         dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones([phone]))
@@ -72,7 +73,7 @@ def _is_gateway_already_stored(dialog: Dialog, forwarding_state: ForwardingState
     tried = forwarding_state.gateways_tried
     if tried is None or len(tried) != 1 or tried[0][0] is not target:
         return False
-    return len(dialog.get_optional_field(b"number")) > 0
+    return len(dialog.get_optional_field(CALLED_NUMBER_FIELD)) > 0
 
 
 def is_gateway_or_rewritten_request_uri(forwarding_state: ForwardingState | None, target: Target) -> bool:

@@ -18,6 +18,7 @@ from proxy.dialog.layout import (
     FLAG_STORE_CALLER_SDP,
 )
 from proxy.dialog.nat import caller_nat_address
+from proxy.dialog.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.admission import (
@@ -142,7 +143,9 @@ class DialogCreator:
         account = forwarding_state.authenticated_caller
         if account:
             flags |= _caller_identity_dialog_flags(forwarding_state)
-            account = EMPTY_BYTES if flags & FLAG_CALLER_AUTHENTICATED else encode_pairs([(b"account", account)])
+            account = (
+                EMPTY_BYTES if flags & FLAG_CALLER_AUTHENTICATED else encode_pairs([(CALLER_ACCOUNT_FIELD, account)])
+            )
         elif self.trusted_addresses.is_trusted_source(source):
             flags |= FLAG_CALLER_IS_GATEWAY
         return self.dialog_tracker.create(

@@ -29,10 +29,11 @@ from proxy.dialog.layout import (
     LEG_FLAG_STORE_SDP,
 )
 from proxy.dialog.nat import sender_nat_address
+from proxy.dialog.optional_fields import AGREED_TIMER_FIELD, FORWARDED_BY_FIELD
 from proxy.dialog.pending_byes import defer_undelivered_bye
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.dialog.timer_negotiation import AGREED_TIMER_FIELD, encode_agreed_timer, store_agreed_timer
+from proxy.dialog.timer_negotiation import encode_agreed_timer, store_agreed_timer
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.view import DialogView, Party
@@ -183,7 +184,7 @@ class ForkTracker(ForkObserver):
             if forwarding is not None:
                 set_callee_cdr_fields(dialog, self.trusted_addresses, forwarding, branch.target, destination, flags)
                 if branch.is_gateway and branch.failure_status and (user := self.late_answers.find_forwarder(branch)):
-                    dialog.queue_optional_field_for_next_write(b"forwarded_by", user)
+                    dialog.queue_optional_field_for_next_write(FORWARDED_BY_FIELD, user)
             if self.stores_sdp:
                 flags |= LEG_FLAG_STORE_SDP
             if (self.stores_sdp or dialog.has_flag(_FLAGS_NEEDING_AGREED_TIMER)) and message.has(SESSION_EXPIRES):
@@ -202,7 +203,7 @@ class ForkTracker(ForkObserver):
             store_cseq_offset_of_initial_invite(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
         if branch.is_gateway and message.status >= 200 and forwarding is not None:
             fork.answered_tag = message.to_tag
-            payer = dialog.get_optional_field(b"forwarded_by") or forwarding.authenticated_caller
+            payer = dialog.get_optional_field(FORWARDED_BY_FIELD) or forwarding.authenticated_caller
             self.recent_answers.append((branch.via_branch, fork.answered_tag, payer))
             if not dialog.is_live or dialog.store.commit_retry_queue:
                 self.hang_up_if_ended(dialog, message.to_tag)

@@ -13,6 +13,7 @@ from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_SPIRALLED
 from proxy.dialog.nat import host_of
+from proxy.dialog.optional_fields import TRUNKS_FIELD
 from proxy.dialog.trunk import Trunk
 from proxy.dialog.view import Party
 from proxy.features.toll_fraud.destinations import are_same_carrier_or_pbx
@@ -41,7 +42,7 @@ def leads_to_gateway(
 
 def _store_trunk(dialog: Dialog, callee_host: bytes, trunk: Trunk) -> None:
     """Store the trunk of the callee at an IP address, or that of the caller if `callee_host` is empty."""
-    dialog.update_or_retry(Dialog.put_entry, b"trunks", callee_host, trunk.encode())
+    dialog.update_or_retry(Dialog.put_entry, TRUNKS_FIELD, callee_host, trunk.encode())
 
 
 def store_callee_trunk(forwarding: ForwardingState, dialog: Dialog, branch: Branch) -> None:

@@ -13,10 +13,10 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted_address
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import IDENTITY_HEADERS_FIELD
 from proxy.dialog.view import Party
 from proxy.sip.message import Message
 
-_DIALOG_FIELD_FOR_CALLER_ID_HEADERS: Final = b"identity"
 _MAX_CALLER_ID_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
 _MAX_STORED_CALLEE_TAG_BYTES: Final = 64  # how much of a callee's tag is used as its entry's name
 _PRIVACY_ID: Final = b"Privacy: id\r\n"
@@ -55,7 +55,7 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
 def stored_caller_id_headers(party: Party) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
     name = b"" if party.is_caller else party.tag[:_MAX_STORED_CALLEE_TAG_BYTES]
-    return party.dialog.get_entry(_DIALOG_FIELD_FOR_CALLER_ID_HEADERS, name)
+    return party.dialog.get_entry(IDENTITY_HEADERS_FIELD, name)
 
 
 def has_privacy_header(lines: bytes) -> bool:
@@ -80,4 +80,4 @@ def _privacy_header_if_requested(changes: HeaderChanges) -> bytes:
 
 
 def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
-    dialog.update_or_retry(Dialog.put_entry, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS, name, lines)
+    dialog.update_or_retry(Dialog.put_entry, IDENTITY_HEADERS_FIELD, name, lines)

@@ -16,13 +16,13 @@ from proxy.core.fork import Fork
 from proxy.core.next_hop.reconnecting_phones import LastMessage, send_last_message
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import read_answered_ms
+from proxy.dialog.optional_fields import PENDING_CANCELS_FIELD
 from proxy.dialog.view import DialogView
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import address_from_sockaddr
 from proxy.transaction.timers import TimerOwner
 
-PENDING_CANCELS_FIELD: Final = b"cancels"
 _PARTS: Final = (b"request", b"to", b"socket", b"user", b"contact")
 _MAX_FIELD_BYTES: Final = 8_192  # further branches are left out
 _CHECK_INTERVAL_S: Final = 1.0

@@ -12,7 +12,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport put_bytes
 from proxy.transaction.layer cimport Transaction
 
-cdef bytes _SETUP_STATE_EXTENSION_NAME, _FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES
+cdef bytes SETUP_STATE_FIELD, FAILURE_RESPONSE_FIELD, EMPTY_BYTES
 cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, _ENCODED_CALL_FIXED_PART_BYTES
 cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES, _MAX_FINAL_RESPONSE_BYTES
 cdef int LISTENER_ID_FOR_OWN_REQUESTS

@@ -33,9 +33,18 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.remote_phones import REMOTE_PHONES_FIELD, encode_remote_phones
+from proxy.dialog.optional_fields import (
+    CALLED_NUMBER_FIELD,
+    CALLER_REASON_FIELD,
+    FAILED_ATTEMPTS_FIELD,
+    FAILURE_RESPONSE_FIELD,
+    PENDING_CANCELS_FIELD,
+    REMOTE_PHONES_FIELD,
+    SETUP_STATE_FIELD,
+)
+from proxy.dialog.remote_phones import encode_remote_phones
 from proxy.dialog.view import DialogView
-from proxy.features.dialog_tracking.pending_cancels import PENDING_CANCELS_FIELD, stage_pending_cancels
+from proxy.features.dialog_tracking.pending_cancels import stage_pending_cancels
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
@@ -46,9 +55,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.bytes_builder import put_bytes
 
-_SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's optional field
 _MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
-_FINAL_RESPONSE_EXTENSION_NAME = b"response"
 _MAX_FINAL_RESPONSE_BYTES = 4_096
 _ENCODED_CALL_FIXED_PART_BYTES = 12
 _ENCODED_BRANCH_FIXED_PART_BYTES = 34
@@ -107,14 +114,14 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
     if request is None or request.stored_invite_replay is not None:
         return
     encoded = _encode_setup_state(request, fork, worker_pid)
-    if encoded == dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME):
+    if encoded == dialog.get_optional_field(SETUP_STATE_FIELD):
         return
     if fork.forwarding.gateways_tried is not None and dialog.staged_optional_fields is None:
         last_branch = fork.branches[-1]
         dialog.staged_optional_fields = gateway_cdr_fields(fork.forwarding, last_branch.target)
         if last_branch.target is not fork.forwarding.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
-            dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
+            dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
     for branch in fork.branches:
         if branch.target.remote_binding is not None:
             _store_remote_phones(dialog, fork)
@@ -127,8 +134,8 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
             stage_failed_attempts(dialog, fork.forwarding, fork.branches)
             break
     if fork.cancelled and fork.cancel_reason_headers:
-        dialog.queue_optional_field_for_next_write(b"caller_reason", join_reason_lines(fork.cancel_reason_headers))
-    dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, encoded)
+        dialog.queue_optional_field_for_next_write(CALLER_REASON_FIELD, join_reason_lines(fork.cancel_reason_headers))
+    dialog.set_optional_field(SETUP_STATE_FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.staged_optional_fields = None
         remove_pending_invite_state(dialog)
@@ -152,17 +159,17 @@ def remove_pending_invite_on_next_write(dialog: Dialog) -> None:
     that INVITE again.
     """
     if not dialog.has_bridge_state():
-        dialog.queue_optional_field_for_next_write(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
 def has_pending_invite_state(dialog: Dialog) -> bool:
     """Return True if a dialog record holds its INVITE and branches."""
-    return len(dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME)) > 0
+    return len(dialog.get_optional_field(SETUP_STATE_FIELD)) > 0
 
 
 def remove_pending_invite_state(dialog: Dialog) -> None:
     """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
-    dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+    dialog.set_optional_field(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
 def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
@@ -180,7 +187,7 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
         p = _encode_buffer
         offset = _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)
         text = p[:offset]
-        dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
+        dialog.queue_optional_field_for_next_write(FAILURE_RESPONSE_FIELD, bytes(text))
     for branch in fork.branches:
         if branch.state != FINAL_RESPONSE_RECEIVED:
             stage_pending_cancels(dialog, fork, None)
@@ -188,8 +195,10 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
     stage_failed_attempts(dialog, fork.forwarding, fork.branches, fork.final_status)
     dialog.on_failure(fork.final_status)
     if dialog.commit_failed:  # the table may be full, so the retry must not need more space
-        dialog.queue_optional_field_for_next_write(b"attempts", dialog.get_optional_field(b"attempts"))
-        dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(
+            FAILED_ATTEMPTS_FIELD, dialog.get_optional_field(FAILED_ATTEMPTS_FIELD)
+        )
+        dialog.queue_optional_field_for_next_write(FAILURE_RESPONSE_FIELD, EMPTY_BYTES)
         dialog.queue_optional_field_for_next_write(PENDING_CANCELS_FIELD, EMPTY_BYTES)
 
 
@@ -197,7 +206,7 @@ def read_stored_failure_response(call: DialogView) -> tuple[bytes, Address] | No
     """Return the final response in a failed call's dialog record, and its destination.
     Return None if they are absent or unusable.
     """
-    encoded = call.get_optional_field(_FINAL_RESPONSE_EXTENSION_NAME)
+    encoded = call.get_optional_field(FAILURE_RESPONSE_FIELD)
     try:
         sockaddr, response = _read_strings(encoded, 0, 2)
         return response, address_from_sockaddr(sockaddr)
@@ -211,13 +220,13 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
     """
 
     def with_new_owner(dialog: Dialog) -> bool:
-        draft = bytearray(dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME))
+        draft = bytearray(dialog.get_optional_field(SETUP_STATE_FIELD))
         if len(draft) < _ENCODED_CALL_FIXED_PART_BYTES:
             return False
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
         draft[11] = min(draft[11] + 1, 0xFF)
-        return dialog.put_optional_field(_SETUP_STATE_EXTENSION_NAME, bytes(draft))
+        return dialog.put_optional_field(SETUP_STATE_FIELD, bytes(draft))
 
     dialog.update(with_new_owner)
 
@@ -226,7 +235,7 @@ def load_pending_invite_state(dialog: DialogView) -> CallSetupState | None:
     """Decode the unanswered INVITE and its branches from a dialog record. Return None if
     they are absent or unusable.
     """
-    encoded = dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME)
+    encoded = dialog.get_optional_field(SETUP_STATE_FIELD)
     try:
         return CallSetupState(encoded) if encoded else None
     except ValueError:
@@ -247,7 +256,7 @@ def restore_forwarding_state(worker: WorkerContext, dialog: Dialog) -> Forwardin
 
     Its `gateways_tried` field is rebuilt from the stored branches.
     """
-    state = CallSetupState(dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME))
+    state = CallSetupState(dialog.get_optional_field(SETUP_STATE_FIELD))
     forwarding = ForwardingState.__new__(ForwardingState)
     forwarding.init_forwarding_state(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.

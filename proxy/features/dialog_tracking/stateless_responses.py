@@ -14,6 +14,7 @@ from proxy.dialog.layout import (
     LEG_FLAG_GATEWAY,
 )
 from proxy.dialog.nat import nat_address_for_contact
+from proxy.dialog.optional_fields import CALLED_NUMBER_FIELD, FORWARDED_BY_FIELD, REJECTION_PHRASE_FIELD
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogEvent
 from proxy.dialog.store import DialogStore
@@ -69,7 +70,7 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
         flags = _store_inferred_cdr_fields(call_tracker, dialog, response, source)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-        dialog.queue_optional_field_for_next_write(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
+        dialog.queue_optional_field_for_next_write(REJECTION_PHRASE_FIELD, response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
     socket, destination = local_address.hostport_with_uri_params, source.hostport_with_uri_params
@@ -92,7 +93,7 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
 
 def _on_gateway_answer(call_tracker: CallTracker, dialog: Dialog, response: Message) -> None:
     """Remember a gateway's first 2xx, so that its retransmissions are no late answers. Hang up if a BYE crossed it."""
-    payer = dialog.get_optional_field(b"forwarded_by") or dialog.account
+    payer = dialog.get_optional_field(FORWARDED_BY_FIELD) or dialog.account
     call_tracker.forks.recent_answers.append((response.branch, response.to_tag, payer))
     call_tracker.forks.hang_up_if_ended(dialog, response.to_tag)
 
@@ -135,7 +136,7 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
     dialog.staged_optional_fields = gateway_cdr_fields(forwarding, target)
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
     if all(forwarding.make_via_branch(target, attempt) != response.branch for attempt in attempts):
-        dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
     return LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_GATEWAY
 
 

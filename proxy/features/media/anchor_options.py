@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
+from proxy.dialog.optional_fields import EMERGENCY_FIELD
 from proxy.features.dialog_tracking.admission import is_emergency_call
 from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.media.anchoring import MediaAnchor, load_media_session
@@ -59,5 +60,5 @@ def anchor_request_media(
     session.relay_interface_names, session.codecs = names, " ".join(codecs) if codecs else ""
     session.is_recorded = "yes" if record else ""
     if is_emergency_call(request.forwarding):
-        dialog.queue_optional_field_for_next_write(b"sos", b"1")
+        dialog.queue_optional_field_for_next_write(EMERGENCY_FIELD, b"1")
     return media.anchor_call(dialog, session)

@@ -9,6 +9,7 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY
+from proxy.dialog.optional_fields import MEDIA_SESSION_FIELD, MEDIA_STATS_FIELD
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.move_state import (
     count_move_result,
@@ -29,9 +30,6 @@ from proxy.features.media.session import RELEASED_SESSION, MediaSession, decode_
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO
 from proxy.sip.message import Message
 
-# optional fields of the dialog record
-_DIALOG_FIELD_FOR_MEDIA_SESSION: Final = b"media"
-_DIALOG_FIELD_FOR_CALL_QUALITY: Final = b"heard"
 SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
@@ -198,7 +196,7 @@ class MediaAnchor:
         if ng_response is None:
             self.discard_session(current_dialog, load_media_session(current_dialog))
         stats = add_packet_counts_of_previous_relays(
-            current_dialog.get_optional_field(_DIALOG_FIELD_FOR_CALL_QUALITY),
+            current_dialog.get_optional_field(MEDIA_STATS_FIELD),
             parse_media_relay_quality_stats(ng_response or {}, dialog_caller_tag(current_dialog)),
         )
         if lacks_audio(stats) and current_dialog.answered_ms:
@@ -218,7 +216,7 @@ class MediaAnchor:
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return decode_media_session(dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION))
+    return decode_media_session(dialog.get_optional_field(MEDIA_SESSION_FIELD))
 
 
 def store_media_session(dialog: Dialog, session: MediaSession, retries: bool = True) -> bool:
@@ -226,16 +224,16 @@ def store_media_session(dialog: Dialog, session: MediaSession, retries: bool = T
 
     Return False if another process has changed the session, or if the write has failed (`dialog.commit_failed`).
     """
-    loaded = dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION)
+    loaded = dialog.get_optional_field(MEDIA_SESSION_FIELD)
     is_behind = len(dialog.store.commit_retry_queue) > 0 and dialog.store.commit_retry_queue.has_changes(dialog.key)
     arguments = dialog, None if is_behind else loaded, session.encode()
     return dialog.commit_change(_replace_media_session, arguments, retries) is not None
 
 
 def _replace_media_session(dialog: Dialog, expected: bytes | None, session: bytes) -> bool:
-    if expected is not None and dialog.get_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION) != expected:
+    if expected is not None and dialog.get_optional_field(MEDIA_SESSION_FIELD) != expected:
         return False
-    dialog.put_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION, session)
+    dialog.put_optional_field(MEDIA_SESSION_FIELD, session)
     return True
 
 

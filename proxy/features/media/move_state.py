@@ -15,6 +15,7 @@ from proxy.dialog.bridge import SerializableDialogData
 from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
 from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import EARLY_MOVE_FIELD
 from proxy.dialog.view import DialogView, Party
 from proxy.features.media.quality import CallQualityStatsDict, decode_quality_stats
 from proxy.features.media.relay_location import put_media_node
@@ -27,7 +28,6 @@ RELAY_UNREACHABLE: Final = b"relay_unreachable"  # its control port does not res
 NODE_FAILOVER: Final = b"node_failover"  # the session is on a loopback address of another node
 NO_AUDIO_AT_RELAY: Final = b"relay_without_audio"  # it responds, but none of its calls has packets
 BY_COMMAND: Final = b"command"
-EARLY_MOVE_FIELD: Final = b"early_move"
 MAX_LISTED_MOVES: Final = 10  # per CDR; the latest are kept
 
 

@@ -10,19 +10,19 @@ import re
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import NAT_MAPPINGS_FIELD
 from proxy.features.media.rtp_activity import SessionActivity
 from proxy.limits.bounds import MAX_PARTIES_WITH_STORED_SDP
 from proxy.sip.sdp import parse_sdp
 from proxy.sip.sdp_streams import split_sections
 
-_NAT_MAPPINGS_FIELD: Final = b"rtp_sources"
 _CONNECTION_PATTERN: Final = re.compile(rb"(?m)^c=.*\n")
 _MAX_MAPPING_BYTES: Final = 104  # two IPv6 endpoints
 
 
 def load_nat_mapping(call: Dialog, relay_tag: bytes) -> bytes:
     """Return the mapping of the party with this tag at the relay; empty if none has been seen."""
-    return call.get_entry(_NAT_MAPPINGS_FIELD, relay_tag)
+    return call.get_entry(NAT_MAPPINGS_FIELD, relay_tag)
 
 
 def store_nat_mappings(call: Dialog, activity: SessionActivity) -> None:
@@ -34,7 +34,7 @@ def store_nat_mappings(call: Dialog, activity: SessionActivity) -> None:
     ]
     for tag, mapping in learned[:MAX_PARTIES_WITH_STORED_SDP]:
         if len(mapping) <= _MAX_MAPPING_BYTES and len(tag) <= 0xFF and mapping != load_nat_mapping(call, tag):
-            call.update(Dialog.put_entry, _NAT_MAPPINGS_FIELD, tag, mapping)
+            call.update(Dialog.put_entry, NAT_MAPPINGS_FIELD, tag, mapping)
 
 
 def with_public_endpoint(sdp: bytes, mapping: bytes) -> bytes:

@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import SDP_ORIGINS_FIELD
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
 
-_SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
 # user name and session ID, version, address
 _ORIGIN_LINE_PATTERN: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
@@ -66,23 +66,23 @@ def _party_origin_key(party: CallPartyReference) -> bytes:
 
 def read_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes) -> bytes:
     """Return what `store_stream_outline` has stored for a party under `name`; empty if nothing."""
-    return dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, name + _party_origin_key(party))
+    return dialog.get_entry(SDP_ORIGINS_FIELD, name + _party_origin_key(party))
 
 
 def store_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes, outline: bytes) -> None:
     """Store the m= lines of a party's own SDP next to its o= line."""
-    dialog.update(Dialog.put_entry, _SDP_ORIGINS_RECORD_FIELD, name + _party_origin_key(party), outline)
+    dialog.update(Dialog.put_entry, SDP_ORIGINS_FIELD, name + _party_origin_key(party), outline)
 
 
 def has_server_sent_sdp(dialog: Dialog, party: CallPartyReference) -> bool:
     """Return True if a party's SDP session no longer comes from its original peer alone."""
-    origin = _decode_origin(dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, _party_origin_key(party)))
+    origin = _decode_origin(dialog.get_entry(SDP_ORIGINS_FIELD, _party_origin_key(party)))
     return dialog.has_bridge_state() or (origin is not None and origin.is_rewritten)
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record stores the SDP o= line that was last sent to either party."""
-    return dialog.get_optional_field(_SDP_ORIGINS_RECORD_FIELD) != b""
+    return dialog.get_optional_field(SDP_ORIGINS_FIELD) != b""
 
 
 def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: bytes) -> bytes:
@@ -105,7 +105,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
         elif last_origin is None and dialog.media_move and dialog.state == DialogState.CONFIRMED:
             # Another node has sent the party's last SDP, which may have had this version and other ports.
             sent_origin[0] = origin._replace(is_rewritten=True, version=origin.version + 1)
-        return dialog.put_entry(_SDP_ORIGINS_RECORD_FIELD, party_key, sent_origin[0].encode())
+        return dialog.put_entry(SDP_ORIGINS_FIELD, party_key, sent_origin[0].encode())
 
     dialog.update(update)
     if sent_origin[0].line() == origin.line():
@@ -134,7 +134,7 @@ def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None
     def update(dialog: Dialog) -> bool:
         origin = _last_sdp_origin(dialog, party)
         return origin is not None and dialog.put_entry(
-            _SDP_ORIGINS_RECORD_FIELD, _party_origin_key(party), origin._replace(is_rewritten=True).encode()
+            SDP_ORIGINS_FIELD, _party_origin_key(party), origin._replace(is_rewritten=True).encode()
         )
 
     store_media_relay_sdp_origins(dialog)
@@ -142,7 +142,7 @@ def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None
 
 
 def _last_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin | None:
-    stored = dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, _party_origin_key(party))
+    stored = dialog.get_entry(SDP_ORIGINS_FIELD, _party_origin_key(party))
     return _decode_origin(stored) or _initial_sdp_origin(dialog, party)
 
 
@@ -172,8 +172,8 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
         for party in [each for callee in callees for each in (callee.other, callee)]:
             name, sent = _party_origin_key(party.reference), sdp_by_tag.get(party.other.tag)
             origin = None if sent is None else _parse_origin(sent.rewritten_sdp)
-            if origin is not None and not dialog.get_entry(_SDP_ORIGINS_RECORD_FIELD, name):
-                is_changed |= dialog.put_entry(_SDP_ORIGINS_RECORD_FIELD, name, origin.encode())
+            if origin is not None and not dialog.get_entry(SDP_ORIGINS_FIELD, name):
+                is_changed |= dialog.put_entry(SDP_ORIGINS_FIELD, name, origin.encode())
         return is_changed
 
     dialog.update(update)

@@ -11,6 +11,7 @@ from typing import Final
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_FLAG_2XX_MISSED
+from proxy.dialog.optional_fields import EARLY_MOVE_FIELD, MEDIA_NODE_FIELD, MEDIA_SESSION_FIELD
 from proxy.dialog.states import DialogState
 from proxy.features.media.anchoring import (
     MediaAnchor,
@@ -24,7 +25,6 @@ from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
 from proxy.features.media.move_state import (
-    EARLY_MOVE_FIELD,
     NODE_FAILOVER,
     RELAY_UNREACHABLE,
     SESSION_LOST,
@@ -103,7 +103,7 @@ def _has_hung_up(dialog: Dialog) -> bool:
 
 
 def _may_have_failed_over(dialog: Dialog) -> bool:
-    return dialog.node != dialog.store.rules.node_id or dialog.get_optional_field(b"media_node") != b""
+    return dialog.node != dialog.store.rules.node_id or dialog.get_optional_field(MEDIA_NODE_FIELD) != b""
 
 
 def _sdp_without_session(media: MediaAnchor, dialog: Dialog, message: Message, sdp: bytes) -> bytes:
@@ -312,7 +312,7 @@ class PendingSdpRewrite:
             session.mark_known_to_relay(sender_tag)  # another offer may follow before the response
             store_media_session(self.dialog, session)
         self.session = session
-        self.encoded_stored_session = self.dialog.get_optional_field(b"media")
+        self.encoded_stored_session = self.dialog.get_optional_field(MEDIA_SESSION_FIELD)
         if self.is_offer_replayed:
             self._replay_offer(command)
         else:
@@ -349,7 +349,7 @@ class PendingSdpRewrite:
         if current_dialog is not None:
             self.dialog = current_dialog
             session = self.session
-            stored = current_dialog.get_optional_field(b"media")
+            stored = current_dialog.get_optional_field(MEDIA_SESSION_FIELD)
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:

@@ -9,6 +9,7 @@ from proxy.core.branch import Branch
 from proxy.core.fork import Fork
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import FORWARDED_BY_FIELD
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchored_fork import SdpRewritingFork
@@ -127,7 +128,7 @@ def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
     """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
     if request.dialog is not None:
-        request.dialog.update_or_retry(Dialog.put_optional_field, b"forwarded_by", user)
+        request.dialog.update_or_retry(Dialog.put_optional_field, FORWARDED_BY_FIELD, user)
 
 
 def _next_redirect_uri(

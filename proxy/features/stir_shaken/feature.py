@@ -10,6 +10,7 @@ from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
 from proxy.core.request import ServerRequest
+from proxy.dialog.optional_fields import ATTEST_FIELD, ORIGID_FIELD, VERSTAT_FIELD
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService
@@ -183,9 +184,9 @@ class StirShakenCallState(TimerOwner):
         if self.signed_origid:
             level, origid = self.attestation_level, self.signed_origid
         fields = {
-            b"attest": level.encode(),
-            b"origid": origid.encode(),
-            b"verstat": b"" if verdict is None else verdict.verstat.encode(),
+            ATTEST_FIELD: level.encode(),
+            ORIGID_FIELD: origid.encode(),
+            VERSTAT_FIELD: b"" if verdict is None else verdict.verstat.encode(),
         }
         if fields != self.cdr_fields_stored_in_dialog:
             self.cdr_fields_stored_in_dialog = fields

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import reason_phrase
+from proxy.dialog.optional_fields import LAST_REINVITE_FIELD
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small, reply_to_session_refresh
 from proxy.transaction.states import TransactionState
@@ -46,7 +47,7 @@ def _reject_reinvite_on_glare(forwarding_state: ForwardingState, dialog: Dialog)
     worker = forwarding_state.worker
     layer = worker.transaction_layer
     own_invite = layer.find_cancelled_invite(forwarding_state.message)
-    pending_invite = layer.server_transactions.find("INVITE", dialog.get_optional_field(b"asked"))
+    pending_invite = layer.server_transactions.find("INVITE", dialog.get_optional_field(LAST_REINVITE_FIELD))
     if (
         pending_invite is not None
         and pending_invite is not own_invite
@@ -60,4 +61,4 @@ def _reject_reinvite_on_glare(forwarding_state: ForwardingState, dialog: Dialog)
         raise RequestRejected(reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b"")
     if own_invite is not None:
         layer.timers.start(worker.now, 0.0, own_invite.transaction_user, 0)
-        dialog.set_optional_field(b"asked", own_invite.key)
+        dialog.set_optional_field(LAST_REINVITE_FIELD, own_invite.key)

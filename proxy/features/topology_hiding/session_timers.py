@@ -13,6 +13,7 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.nat import sender_nat_address
+from proxy.dialog.optional_fields import SESSION_TIMERS_FIELD
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
     SessionTimer,
@@ -70,7 +71,7 @@ def rewrite_session_timer_headers_in_request(
     """
     if not recipient_hiding_state.has_session_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
-    timers = {} if dialog is None else decode_session_timers(dialog.get_optional_field(b"timers"))
+    timers = {} if dialog is None else decode_session_timers(dialog.get_optional_field(SESSION_TIMERS_FIELD))
     timer = timers.get(not to_callee)
     session = b"" if timer is None else timer.session_expires_line(b"uac", b"uas")
     return strip_timer_headers(request), b"Supported: timer\r\n" + session

@@ -36,8 +36,9 @@ from proxy.dialog.layout import (
     FLAG_OPTIONS_PING_CALLER,
     FLAG_USES_MEDIA_RELAY,
 )
+from proxy.dialog.optional_fields import DEPENDENT_LEGS_FIELD, UNREACHABLE_FIELD
 from proxy.dialog.outage import Outage
-from proxy.dialog.reachability import UNREACHABLE_FIELD, put_unreachable_since
+from proxy.dialog.reachability import put_unreachable_since
 from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.session_timers import restart_session_timer, session_timer_of
 from proxy.dialog.states import EndReason
@@ -50,7 +51,7 @@ from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
-from proxy.features.uac.leg import DEPENDENT_LEGS_FIELD, Legs
+from proxy.features.uac.leg import Legs
 from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
 from proxy.features.uac.repeated_pings import PingRepeater
 from proxy.limits.counters import DIALOG_PINGS

@@ -20,6 +20,7 @@ from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.intervals import BYE_RECHECK_INTERVAL_S
 from proxy.dialog.nat import nat_address_for_contact
+from proxy.dialog.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
 from proxy.dialog.pending_byes import mark_bye_pending
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
@@ -177,7 +178,7 @@ class LateAnswers:
         """Return the CDR field that names the gateway at an address; empty if there is none."""
         gateways = self._worker.features[GatewayAndTrustedAddresses].gateways
         gateway = gateways and gateways.index_by_source_address.find_gateway(address, b"")
-        return {b"gateways": gateway.name_bytes} if gateway else {}
+        return {GATEWAYS_TRIED_FIELD: gateway.name_bytes} if gateway else {}
 
     def _undo_hiding(self, response: Message) -> Message:
         if response.via_count > 1:
@@ -264,8 +265,8 @@ class LateAnswers:
             mangled_to_uri=to_uri,
             callee_call_id=response.call_id,
             caller_account=account,
-            gateways_tried=attempt.cdr_fields.get(b"gateways", call.gateways_tried),
-            outgoing_called_number=attempt.cdr_fields.get(b"number", call.outgoing_called_number),
+            gateways_tried=attempt.cdr_fields.get(GATEWAYS_TRIED_FIELD, call.gateways_tried),
+            outgoing_called_number=attempt.cdr_fields.get(CALLED_NUMBER_FIELD, call.outgoing_called_number),
             caller=Leg(response.from_tag),
             callees=[leg],
             **{name: getattr(call, name) for name in _INHERITED_FIELDS},

@@ -17,6 +17,7 @@ from proxy.dialog.bridged import confirm_leg, find_other_dialog_of_bridge, mark_
 from proxy.dialog.cseq_shift import allocate_cseq, last_sent_cseq, translate_cseq_for_forwarding
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
+from proxy.dialog.optional_fields import DEPENDENT_LEGS_FIELD, OWN_ACKS_FIELD, SOLICITED_OFFERS_FIELD
 from proxy.dialog.pending_byes import pending_bye_flag
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
@@ -46,13 +47,8 @@ from proxy.sip.sdp import extract_sdp
 if TYPE_CHECKING:
     from proxy.features.uac.dialog_requests import InDialogSender
 
-# For each party, the CSeq of this server's last re-INVITE without SDP, whose 2xx needs an answer in the ACK.
-_SOLICITED_FIELD: Final = b"solicited"
-_INITIAL_INVITE_ENTRY: Final = b"initial"  # in that field, if the initial INVITE had no SDP
+_INITIAL_INVITE_ENTRY: Final = b"initial"  # in `SOLICITED_OFFERS_FIELD`, if the initial INVITE had no SDP
 _OWN_CALL_ENTRY: Final = b"own"  # in that field, if `Leg.invite` has opened the call
-# The ACKs that another worker or node could not derive from a retransmitted 2xx: their CSeq and SDP.
-_ACKS_FIELD: Final = b"acks"
-DEPENDENT_LEGS_FIELD: Final = b"legs"  # the keys of the calls that end with this one
 _LegKey = tuple[bytes, bytes, bool]
 
 
@@ -252,7 +248,7 @@ class Leg:
                 invitation.request.cancel(b"", self.worker.now)
             return
         if (self._key, self.first_cseq) not in self.legs.acks and (offer or party.state != DialogState.CONFIRMED):
-            needs_answer = party.dialog.get_entry(_SOLICITED_FIELD, _INITIAL_INVITE_ENTRY)
+            needs_answer = party.dialog.get_entry(SOLICITED_OFFERS_FIELD, _INITIAL_INVITE_ENTRY)
             self.send_ack(party, self.first_cseq, needs_answer and self.hold_sdp(None, offer or party.sdp))
         if not party.is_confirmed:
             return
@@ -352,7 +348,7 @@ class Leg:
             store_sent_sdp(party, sdp)
         is_initial = _is_callee_of_own_call(party) and not _read_stored_ack(party, True)[0]
         if (sdp or is_initial) and len(sdp) <= MAX_DIALOG_SDP_BYTES:
-            party.dialog.update(Dialog.put_entry, _ACKS_FIELD, _ack_name(party, is_initial), b"%d %b" % (cseq, sdp))
+            party.dialog.update(Dialog.put_entry, OWN_ACKS_FIELD, _ack_name(party, is_initial), b"%d %b" % (cseq, sdp))
         return self.keep_ack(cseq, self.client.build_ack(party, cseq, sdp))
 
     def keep_ack(self, cseq: int, ack: AckRequest | None) -> bool:
@@ -397,29 +393,29 @@ def _ack_name(party: Party, is_initial: bool) -> bytes:
 
 def _read_stored_ack(party: Party, is_initial: bool) -> tuple[int, bytes]:
     """Return the CSeq and SDP of a party's initial ACK, or of the last later one with SDP. The CSeq is 0 if none."""
-    cseq, _, sdp = party.dialog.get_entry(_ACKS_FIELD, _ack_name(party, is_initial)).partition(b" ")
+    cseq, _, sdp = party.dialog.get_entry(OWN_ACKS_FIELD, _ack_name(party, is_initial)).partition(b" ")
     return int(cseq) if cseq.isdigit() else 0, sdp
 
 
 def _is_callee_of_own_call(party: Party) -> bool:
-    return not party.is_caller and party.dialog.get_entry(_SOLICITED_FIELD, _OWN_CALL_ENTRY) != b""
+    return not party.is_caller and party.dialog.get_entry(SOLICITED_OFFERS_FIELD, _OWN_CALL_ENTRY) != b""
 
 
 def _read_solicited_cseq(party: Party) -> int:
-    stored = party.dialog.get_entry(_SOLICITED_FIELD, _entry_name(party))
+    stored = party.dialog.get_entry(SOLICITED_OFFERS_FIELD, _entry_name(party))
     return int(stored) if stored.isdigit() else 0
 
 
 def _allocate_solicited_cseq(party: Party) -> int:
     cseq = allocate_cseq(party)
-    party.dialog.put_entry(_SOLICITED_FIELD, _entry_name(party), b"%d" % cseq)
+    party.dialog.put_entry(SOLICITED_OFFERS_FIELD, _entry_name(party), b"%d" % cseq)
     return cseq
 
 
 def _mark_as_own_call(call: Dialog, parent_key: bytes, asks_for_offer: bool) -> bool:
     mark_party_as_having_left(call, CallPartyReference(call.key, call.did, b"", True), transfer_call_key=parent_key)
-    call.put_entry(_SOLICITED_FIELD, _INITIAL_INVITE_ENTRY, b"1" * asks_for_offer)
-    call.put_entry(_SOLICITED_FIELD, _OWN_CALL_ENTRY, b"1")
+    call.put_entry(SOLICITED_OFFERS_FIELD, _INITIAL_INVITE_ENTRY, b"1" * asks_for_offer)
+    call.put_entry(SOLICITED_OFFERS_FIELD, _OWN_CALL_ENTRY, b"1")
     return True
 
 

@@ -23,6 +23,7 @@ from proxy.dialog.deadlines import (
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.intervals import DialogTimerSettings
+from proxy.dialog.optional_fields import ANY_DIALOG_ID_FIELD
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
@@ -44,7 +45,7 @@ from proxy.dialog.states import (
 )
 from proxy.dialog.store import COMMIT_RETRY_BATCH_SIZE, MAX_QUEUED_COMMIT_RETRIES, DialogStore
 from proxy.dialog.sweep import DialogSweep
-from proxy.dialog.tracker import ANY_DIALOG_ID_FIELD, DialogTracker
+from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import LockTimeout, PolicyAborted, TableFull, UnknownDialogProfile
