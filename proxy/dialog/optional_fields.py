@@ -6,19 +6,19 @@ that it does not know, and merges them as `MergeRule.WINNER`.
 
 from __future__ import annotations
 
-from enum import Enum, auto
+from enum import Enum
 from typing import Final
 
 
 class MergeRule(Enum):
     """When a merged record takes a field from the replica that loses (replica_merge.py)."""
 
-    WINNER = auto()  # never
-    WITH_2XX = auto()  # if only the loser has seen the callee's 2xx
-    WITH_SDP_ANSWER = auto()  # likewise, unless the winner has begun a move or handled a later request
-    WITH_TRANSFER = auto()  # if only the loser has seen the running transfer begin
-    WITH_ANSWER_TIME = auto()  # if the call gets the loser's answer time
-    WITH_END_TIME = auto()  # if the call ends by a BYE that only the loser has seen
+    WINNER = 0  # never
+    WITH_2XX = 1  # if only the loser has seen the callee's 2xx
+    WITH_SDP_ANSWER = 2  # likewise, unless the winner has begun a move or handled a later request
+    WITH_TRANSFER = 3  # if only the loser has seen the running transfer begin
+    WITH_ANSWER_TIME = 4  # if the call gets the loser's answer time
+    WITH_END_TIME = 5  # if the call ends by a BYE that only the loser has seen
 
 
 MERGE_RULE_BY_FIELD: Final[dict[bytes, MergeRule]] = {}

@@ -35,7 +35,8 @@ ringing record wins over one without any response.
 
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
 the loser's state for that leg. The same holds for a running transfer that only the loser knows.
-Each leg also gets the higher CSeq numbers of the two records.
+Each leg also gets the higher CSeq numbers of the two records. split_merge.py covers records with different
+answering callees, and an inferred end for which the loser has the BYE.
 """
 
 from __future__ import annotations
@@ -119,7 +120,8 @@ from proxy.dialog.record import (
     replace_leg_field,
 )
 from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
-from proxy.dialog.states import DialogState
+from proxy.dialog.split_merge import compare_different_answers, with_observed_end
+from proxy.dialog.states import DialogState, EndReason
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.hash_functions import mix64
 from proxy.versions.record_codec import RecordCodec
@@ -159,6 +161,7 @@ _CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
         LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     ),
 )
+_PING_END_REASONS = (EndReason.PING_TIMEOUT, EndReason.REINVITE_PING_TIMEOUT)
 _FIELDS_BY_MERGE_RULE = {rule: list_fields_merged(rule) for rule in MergeRule}
 _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
@@ -198,7 +201,16 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
             return did > our_did
     elif remote[STATE_OFFSET] + local[STATE_OFFSET] == STATE_UNCONFIRMED + STATE_EARLY:
         return remote[STATE_OFFSET] == STATE_EARLY
-    outcome_order = compare_dialog_copies_by_reliability(remote, local)
+    outcome_order = 0
+    remote_value = get_u64(remote, ANSWERED_MS_OFFSET)
+    local_value = get_u64(local, ANSWERED_MS_OFFSET)
+    if (
+        remote_value != local_value
+        and min(remote_value, local_value)
+        and not cdr_write_status(remote) + cdr_write_status(local)
+    ):
+        outcome_order = compare_different_answers(remote, local)
+    outcome_order = outcome_order or compare_dialog_copies_by_reliability(remote, local)
     if outcome_order:
         return outcome_order > 0
     remote_value = cdr_write_status(remote)
@@ -336,6 +348,8 @@ def _with_earlier_answer_time(winner: bytes, leg_offset: int, loser: bytes, lose
     is_abandoned = (
         loser[loser_leg_offset + LEG_STATE_OFFSET] == STATE_DELETED
         and not loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
+        # a failed ping moves the end back to the last sign of life, although the call may have gone on
+        and get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET) not in _PING_END_REASONS
     )
     if is_abandoned and get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET) < get_u64(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET
@@ -388,8 +402,11 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
     have the lower version, because of its clock or because the other node made a later change.
     """
     p = loser
-    if winner[STATE_OFFSET] == STATE_DELETED or p[LEG_COUNT_OFFSET] == 0 or not _is_same_call(winner, loser):
+    if p[LEG_COUNT_OFFSET] == 0 or not _is_same_call(winner, loser):
         return winner
+    if winner[STATE_OFFSET] == STATE_DELETED:
+        is_inferred = get_u32(winner, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT and not cdr_write_status(winner)
+        return _replace_inferred_end(winner, loser) if is_inferred else winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
         return winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and p[STATE_OFFSET] != STATE_DELETED:
@@ -421,6 +438,11 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
             draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT
         )
     return _copy_fields(immutable_copy(draft), loser, MergeRule.WITH_END_TIME)
+
+
+def _replace_inferred_end(winner: bytes, loser: bytes) -> bytes:
+    corrected = with_observed_end(winner, loser)
+    return winner if corrected == winner else _copy_fields(corrected, loser, MergeRule.WITH_END_TIME)
 
 
 def _add_missed_transfer(winner: bytes, loser: bytes) -> bytes:

@@ -191,8 +191,8 @@ class ForkTracker(ForkObserver):
                 timer = encode_agreed_timer(message, True, self.worker.wall)
                 dialog.queue_optional_field_for_next_write(AGREED_TIMER_FIELD, timer)
             remove_pending_invite_on_next_write(dialog)
-            if forwarding is not None and len(fork.branches) > 1:
-                stage_pending_cancels(dialog, fork, branch)  # type: ignore[arg-type]
+            if forwarding is not None and isinstance(fork, Fork) and len(fork.branches) > 1:
+                stage_pending_cancels(dialog, fork, branch)
             dialog.on_answer(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
             )

@@ -139,7 +139,6 @@ def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.xfail(strict=True, reason="if each node has another callee's answer, the merged record lacks one")
 def test_invite_that_both_nodes_route_in_a_split_brain_has_one_cdr(simulate):
     result = simulate(*sized(["--faults=return-early"], full=["--seeds=2"]), module="double_invite")
     assert result.returncode == 0, result.stdout + result.stderr

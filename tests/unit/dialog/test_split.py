@@ -14,6 +14,7 @@ from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.duplicate_cdrs import rank_duplicate_cdr
+from proxy.dialog.last_seen import move_end_to_last_seen
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.replica_merge import is_dialog_tombstone
@@ -397,3 +398,44 @@ def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
     pair.wait(8)
     assert pair.one.sweep.sweep_tombstones(0) == 50
     assert len(pair.one.body()) == layout.RECORD_HEADER_BYTES
+
+
+@pytest.mark.parametrize(("sees_ack", "by_caller", "active"), list(product((True, False), (True, False), (1, 2))))
+def test_answer_of_one_node_and_bye_of_the_other_outrank_a_failed_ping(pair, sees_ack, by_caller, active):
+    """Node 1 finds out by a ping that the call is over. Node 2 may take the ACK of a re-INVITE for the answer."""
+
+    def end_at_last_sign_of_life(callee):
+        callee.dialog.flags |= layout.FLAG_OPTIONS_PING_CALLEE
+        move_end_to_last_seen(callee)
+        return True
+
+    pair.ring()
+    pair.split()
+    pair.answer(pair.one)
+    pair.wait(5)
+    if sees_ack:
+        pair.two.in_dialog(pair.did).on_ack(True)
+    pair.wait(7)
+    pair.hang_up(pair.two, by_caller)
+    pair.wait(10)
+    pair.one.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.PING_TIMEOUT, 0)
+    pair.one.dialog().callees[0].update(end_at_last_sign_of_life)
+    pair.heal(active, 12)
+    assert pair.billed() == [(200, 12.0)]
+    assert "inferred" not in pair.cdrs[0]
+
+
+@pytest.mark.parametrize(("first", "kept", "active"), list(product((0, 1), (0, 1), (1, 2))))
+def test_callee_that_the_caller_keeps_is_billed_if_each_node_has_another(pair, first, kept, active):
+    tags = b"b", b"voicemail"
+    pair.ring()
+    pair.split()
+    for index in (first, 1 - first):
+        pair.answer(pair.nodes[index], tags[index])
+        pair.wait(1)
+    pair.hang_up(pair.nodes[1 - kept], tag=tags[1 - kept])
+    pair.heal(active, 3)
+    pair.hang_up(pair.nodes[active - 1], tag=tags[kept])
+    pair.wait(12)
+    assert pair.billed() == [(200, 5.0 if kept == first else 4.0)]
+    assert pair.cdrs[0]["callee_tag"] == tags[kept].decode()
