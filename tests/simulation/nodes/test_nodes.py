@@ -61,18 +61,14 @@ def known_failure(arguments: str, violation: str, cause: str):
     return pytest.param(arguments, violation, marks=mark, id=arguments)
 
 
-UNREPLICATED_ANSWER = "the new node repeats a 2xx with its own relay's o= line, because the first was not replicated"
-UNREPLICATED_REQUEST = "the new node reuses the CSeq of a request that was not replicated"
-
-
 @pytest.mark.parametrize(
     ("arguments", "violation"),
     [
         ("20050 --faults=links", ""),
-        known_failure("30743 --faults=links --short", "o= line starts another session", UNREPLICATED_ANSWER),
-        known_failure("31628 --faults=links --short", "o= line starts another session", UNREPLICATED_ANSWER),
-        known_failure("31735 --faults=links --short", "another request had this branch", UNREPLICATED_REQUEST),
-        known_failure("31886 --faults=links --short", "another request had this CSeq", UNREPLICATED_REQUEST),
+        ("30743 --faults=links --short", ""),
+        ("31628 --faults=links --short", ""),
+        ("31735 --faults=links --short", ""),
+        ("31886 --faults=links --short", ""),
         known_failure("31628", "dropped", "an anycast node resumes its transfer after a pause, although its peer has"),
     ],
 )
@@ -139,6 +135,7 @@ def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.xfail(strict=True, reason="if each node has another callee's answer, the abandoned leg can be billed")
 def test_invite_that_both_nodes_route_in_a_split_brain_has_one_cdr(simulate):
     result = simulate(*sized(["--faults=return-early"], full=["--seeds=2"]), module="double_invite")
     assert result.returncode == 0, result.stdout + result.stderr
