@@ -44,6 +44,12 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
         assert Simulation(scenario._replace(has_replays=True), tmp_path).run() == [], scenario
 
 
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the CDR is off by 2 to 4 seconds after a trunk restarts")
+@pytest.mark.parametrize(("seed", "has_replays"), [(50479, False), (50502, True)])
+def test_seed_that_fails(tmp_path: Path, seed: int, has_replays: bool) -> None:
+    assert Simulation(Scenario.from_seed(seed)._replace(has_replays=has_replays), tmp_path).run() == []
+
+
 @pytest.mark.parametrize(
     "arguments",
     ["0-9 107 420060 --whole-nodes", "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes"],
