@@ -25,32 +25,36 @@ class VerdictTracker:
 
     def __init__(self, now: int) -> None:
         self.verdict = Verdict.STANDBY
-        self.sole_since = now  # the start of the current or the latest `Verdict.SOLE`
-        self._evidence_at = NEVER
+        self.serving_since = now  # since when the traffic has come here, with no gap in the evidence beyond its TTL
+        self.evidence_at = NEVER
         self._peer_reached_at = now
 
     def on_evidence(self, now: int) -> None:
         """Record a sign that the traffic comes here: a SIP message, a response to the virtual IP, or the witness."""
-        self._evidence_at = now
+        self.evidence_at = max(self.evidence_at, now)
+
+    def has_fresh_evidence(self, now: int) -> bool:
+        """Return True if the traffic has come here within the last seconds, or no peer could have taken it."""
+        return now - max(self.evidence_at, self._peer_reached_at) < _EVIDENCE_TTL_MS
 
     def update(self, now: int, situation: Situation) -> Verdict:
         """Return the verdict."""
-        if situation.reaches_peer or not situation.is_waiting_for_peer or self.verdict is Verdict.STANDBY:
-            self._peer_reached_at = now  # a node that has just become active gets the same benefit of the doubt
-        verdict = self._decide(now, situation)
-        if verdict is Verdict.SOLE and self.verdict is not Verdict.SOLE:
-            self.sole_since = now
-        self.verdict = verdict
-        return verdict
-
-    def _decide(self, now: int, situation: Situation) -> Verdict:
+        is_alone = situation.is_waiting_for_peer and not situation.reaches_peer
+        if not is_alone or self.verdict is Verdict.STANDBY:
+            self._peer_reached_at = now  # for a node that has just become active, only later evidence counts
+        is_shared = situation.is_waiting_for_peer and situation.shares_address
+        was_active = self.verdict is not Verdict.STANDBY
+        if is_shared or not (was_active and situation.is_connected and self.has_fresh_evidence(now)):
+            self.serving_since = now
         if not situation.is_active:
-            return Verdict.STANDBY
-        if not situation.is_connected:
-            return Verdict.ISOLATED
-        is_evidence_fresh = now - max(self._evidence_at, self._peer_reached_at) < _EVIDENCE_TTL_MS
-        if not is_evidence_fresh and self._evidence_at < self._peer_reached_at + _EVIDENCE_TTL_MS:
-            return Verdict.ISOLATED  # nothing has arrived since a peer could have taken over
-        if situation.is_waiting_for_peer and (situation.shares_address or not is_evidence_fresh):
-            return Verdict.CONTESTED
-        return Verdict.SOLE
+            self.verdict = Verdict.STANDBY
+        elif not situation.is_connected or (is_alone and self._has_lost_traffic(now)):
+            self.verdict = Verdict.ISOLATED
+        else:
+            self.verdict = Verdict.SOLE if self.has_fresh_evidence(now) and not is_shared else Verdict.CONTESTED
+        return self.verdict
+
+    def _has_lost_traffic(self, now: int) -> bool:
+        """Return True if nothing has arrived since the peers fell silent, or only until one could have taken over."""
+        takeover_ms = 0 if self.has_fresh_evidence(now) else _EVIDENCE_TTL_MS
+        return self.evidence_at <= self._peer_reached_at + takeover_ms

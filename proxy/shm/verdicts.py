@@ -1,8 +1,8 @@
 """The verdicts that the clusterer publishes in the file `cluster.state`: what call logic may conclude on this node.
 
 Each sharing tag has one, and so do the calls without a tag. A verdict is one u64 from offset 2048 on: the `Verdict` in
-bits 0 and 1, and above them the Unix time in ms at which it last became `SOLE`. A clusterer of an earlier version
-leaves the words at zero.
+bits 0 and 1, and above them the Unix time in ms since which the traffic has come to this node alone. A clusterer of an
+earlier version leaves the words at zero.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Verdict(IntEnum):
 
 
 class PublishedVerdict(NamedTuple):
-    """A verdict, and when it last became `SOLE`; 0 if that is unknown."""
+    """A verdict, and since when the traffic has come to this node alone; 0 if that is unknown."""
 
     verdict: Verdict = Verdict.SOLE
     sole_since_ms: int = 0

@@ -9,7 +9,7 @@ from proxy.cluster.lease.timing import NEVER
 from proxy.cluster.verdict import Situation, VerdictTracker
 from proxy.limits.counters import REQUESTS_RECEIVED, RESPONSES_RECEIVED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
-from proxy.shm.verdicts import PublishedVerdict, Verdict, write_verdict
+from proxy.shm.verdicts import PublishedVerdict, write_verdict
 from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.lease.network_watch import NetworkWatch
 from workers.clusterer.topology import ClusterTopology
@@ -28,7 +28,6 @@ class VerdictPublisher:
         self._leases = {} if lease_keeper is None else lease_keeper.leases
         config = self._context.config
         self._trackers = {tag: VerdictTracker(now) for tag in (_NO_TAG, *config.cluster.sharing_tag_names)}
-        self._published: dict[str, tuple[Verdict, int]] = {}
         self._traffic = TrafficSensor(self._context, REQUESTS_RECEIVED, RESPONSES_RECEIVED)
         self._anycast_network: NetworkWatch | None = None
         if config.cluster.anycast and config.listen.udp:
@@ -54,21 +53,17 @@ class VerdictPublisher:
             shares_address=self._context.config.cluster.anycast,
         )
         self._trackers |= {name: each.verdict for name, each in self._leases.items()}
+        lease_evidence_at = max((each.verdict.evidence_at for each in self._leases.values()), default=NEVER)
+        self._trackers[_NO_TAG].on_evidence(lease_evidence_at)
         for tag, tracker in self._trackers.items():
-            if has_traffic or (
-                tag == _NO_TAG and any(x.verdict.verdict is Verdict.SOLE for x in self._leases.values())
-            ):
+            if has_traffic:
                 tracker.on_evidence(now)
-            situation = node_situation._replace(
-                is_active=tag == _NO_TAG or state.is_sharing_tag_active_here(tag.encode())
-            )
+            is_active = tag == _NO_TAG or state.is_sharing_tag_active_here(tag.encode())
+            situation = node_situation._replace(is_active=is_active)
             if lease := self._leases.get(tag):
-                is_connected = not lease.seen.connectivity.is_lost
-                situation = situation._replace(is_connected=is_connected, reaches_peer=not lease.seen.is_alone(now))
+                situation = situation._replace(is_connected=not lease.seen.connectivity.is_lost)
             verdict = tracker.update(now, situation)
-            if self._published.get(tag) != (verdict, tracker.sole_since):
-                self._published[tag] = verdict, tracker.sole_since
-                write_verdict(state, tag, PublishedVerdict(verdict, wall_ms - (now - tracker.sole_since)))
+            write_verdict(state, tag, PublishedVerdict(verdict, wall_ms - (now - tracker.serving_since)))
 
     def _is_anycast_node_connected(self, now: int, has_traffic: bool) -> bool:
         """Probe the network of an anycast node, which has no lease to lose. Return True in any other layout."""

@@ -21,24 +21,24 @@ def follow(situation, evidence):
         if mark == "e":
             tracker.on_evidence(second * 1_000)
         initials += {Verdict.STANDBY: "-"}.get(verdict := tracker.update(second * 1_000, situation), verdict.name[0])
-    return initials, tracker.sole_since
+    return initials, tracker.serving_since
 
 
 @pytest.mark.parametrize(
-    ("situation", "evidence", "verdicts", "sole_since"),
+    ("situation", "evidence", "verdicts", "serving_since"),
     [
         (NORMAL, "......", "SSSSSS", 0),
-        (NORMAL._replace(is_active=False), "ee", "--", 0),
-        (NORMAL._replace(is_connected=False), "ee", "II", 0),
-        (ALONE, "eeeeee", "SSSSSS", 0),  # the standby has died
-        (ALONE, "e.....", "SSSIII", 0),  # the peer has taken the traffic over
-        (ALONE, "eeee...e", "SSSSSSCS", 8_000),  # the router alternates, or there is little traffic
-        (ALONE._replace(shares_address=True), "eeee", "CCCC", 0),
+        (NORMAL._replace(is_active=False), "ee", "--", 2_000),
+        (NORMAL._replace(is_connected=False), "ee", "II", 2_000),
+        (ALONE, ".eeeee", "ISSSSS", 0),  # the standby has died
+        (ALONE, "e.....", "SSSIII", 6_000),  # the peer has taken the traffic over
+        (ALONE, "eeee...e", "SSSSSSCS", 7_000),  # the router alternates, or there is little traffic
+        (ALONE._replace(shares_address=True), "eeee", "CCCC", 4_000),
         (ALONE._replace(is_waiting_for_peer=False), "....", "SSSS", 0),  # it has shut down, or the wait is over
     ],
 )
-def test_verdict_follows_the_evidence(situation, evidence, verdicts, sole_since):
-    assert follow(situation, evidence) == (verdicts, sole_since)
+def test_verdict_follows_the_evidence(situation, evidence, verdicts, serving_since):
+    assert follow(situation, evidence) == (verdicts, serving_since)
 
 
 def test_each_tag_has_its_verdict_and_an_unknown_tag_has_that_of_the_node():

@@ -21,7 +21,6 @@ from proxy.cluster.lease.timing import (
 )
 from proxy.cluster.lease.voters import PeerVoter
 from proxy.cluster.verdict import VerdictTracker
-from proxy.shm.verdicts import Verdict
 from workers.clusterer.lease.network_watch import NetworkWatch
 from workers.clusterer.lease.sockets import StunProbe
 from workers.runtime.child import ChildProcessContext
@@ -100,8 +99,11 @@ class TagLease:
         is_key_owner = seen.witness.find_owner(now) == seen.node and seen.connectivity.has_link(now)
         if is_key_owner or self.network.address_confirmed_at == now:
             self.verdict.on_evidence(now)
-        if self.verdict.verdict is Verdict.ISOLATED:
+        if self.lease.is_held and not self._has_traffic(now):
             self.lease.serving_since = now
+
+    def _has_traffic(self, now: int) -> bool:
+        return self.verdict.has_fresh_evidence(now) and not self.seen.connectivity.is_lost
 
     def _on_transition(self, transition: Transition, now: int, wall_ms: int) -> None:
         self._log.info("lease state changed", tag=self.name, state=transition.target, reason=transition.condition)
@@ -122,7 +124,7 @@ class TagLease:
             return LeaseRank.LEAVING if self.lease.is_held else LeaseRank.DENIED
         if self.lease.state is State.TRYING:
             return LeaseRank.TRYING
-        has_traffic = self.lease.state is State.HOLDER and self.verdict.verdict is not Verdict.ISOLATED
+        has_traffic = self.lease.state is State.HOLDER and self._has_traffic(now)
         return LeaseRank.SOLE if has_traffic and now < self._alone_at + STANDBY_LISTENING_MS else LeaseRank.ELIGIBLE
 
     def send_probe(self, now: int) -> int:
