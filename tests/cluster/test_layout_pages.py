@@ -134,7 +134,7 @@ def set_up_first_pair(machines, config):
 
 @pytest.mark.parametrize(
     ("page", "addresses"),
-    [("virtual-ip", PAIR), ("database-per-node", PAIR), ("shared-database", PAIR)],
+    [("virtual-ip", PAIR), ("database-per-node", PAIR), ("shared-database", PAIR), ("anycast", SITE_B)],
 )
 def test_printed_configuration_serves_both_nodes(create_machines, tmp_path, page, addresses):
     machines, config = create_machines(addresses), read_toml(f"ha-{page}.md")
