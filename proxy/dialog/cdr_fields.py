@@ -83,7 +83,7 @@ class CallDetailRecord(TypedDict):
     """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS; also relay changes."""
     siprec: NotRequired[dict[str, Any]]
     """For a [recorded call](recording.md#gaps): `session_id`, `recorders`, `pauses`, `seconds_paused` and
-    `seconds_unrecorded`."""
+    `seconds_unrecorded`. It also has `ended_call` if the server ended the call for lack of a recording."""
     forks: NotRequired[list[Any]]
     """If several branches of a forked call answered: `callee_tag`, `destination`, `answer` and
     `end` of each callee after the first."""
