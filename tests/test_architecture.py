@@ -353,6 +353,16 @@ def test_only_the_dialog_package_uses_record_offsets():
             assert not offsets & set(re.findall(r"\w+", path.read_text())), f"{path}: use proxy/dialog/header.py"
 
 
+def test_call_logic_learns_of_peers_and_leases_only_from_the_dialog_store():
+    """One verdict decides what a node may conclude (rule R13), so no feature derives its own."""
+    raw_inputs = re.compile(r"\b(peer_sync_state|read_verdict|lease_deadline_ms|PEERS_(IN|RESYNC|HEARTBEAT)\w+)\b")
+    for path in sources():
+        name = module_name(path)
+        if name.startswith(("proxy.api.", "proxy.core.", "proxy.dialog.", "proxy.features.")):
+            assert name == "proxy.dialog.store" or not raw_inputs.search(path.read_text()), name
+            assert not [each for each in imports(path) if each.startswith("proxy.cluster.lease")], name
+
+
 def test_features_import_each_other_in_one_order():
     packages = {path.parent.name for path in ROOT.glob("proxy/features/*/__init__.py")}
     assert packages == set(FEATURES), "add a new feature to FEATURES, after those that it imports"

@@ -61,7 +61,6 @@ from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 _DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
@@ -144,7 +143,7 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     callee_tag = dialog.sender().callee_tag
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
-    if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
+    if event == DialogEvent.ACK and store.may_lack_peer_changes():
         # the 2xx went through the peer, so both nodes are handling calls
         DialogReplicationTimestamps(store.table).record_split_brain_evidence(store.wall_ms)
     ended_dialog = update_dialog_or_defer_message(
@@ -160,7 +159,7 @@ def update_dialog_or_defer_message(store: DialogStore, message: MessageAwaitingD
     message has ended the call, and otherwise None.
     """
     is_applied, ended_dialog = apply_deferred_message_to_dialog(store, message)
-    if is_applied or (store.peer_replication_state() != PEERS_IN_SYNC and _store_deferred_message(store, message)):
+    if is_applied or (store.may_lack_peer_changes() and _store_deferred_message(store, message)):
         return ended_dialog
     if 0 <= store.wall_ms - message.time_ms < _DEFERRED_MESSAGE_RETRY_MS:
         store.defer_change_until_dialog_arrives(partial(update_dialog_or_defer_message, store, message))

@@ -36,7 +36,7 @@ from proxy.errors import LockTimeout, ShmError
 from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_CHANGES_LOST, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.verdicts import Verdict, read_verdict
 from proxy.versions.hlc import HybridClock
 
@@ -166,11 +166,13 @@ class DialogStore:
             return True
         return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(tag)
 
-    def peer_replication_state(self) -> int:
-        """Return the replication state of the cluster, which is `PEERS_IN_SYNC` if nothing is
-        missing. Any other value says why another node may know more about a call than this one.
-        """
-        return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_sync_state()
+    def may_lack_peer_changes(self) -> bool:
+        """Return True while another node may know more about a call than this one, from its first missed heartbeats."""
+        return self.cluster is not None and self.cluster.peer_sync_state() != PEERS_IN_SYNC
+
+    def has_lost_peer(self) -> bool:
+        """Return True while this node waits for the changes of a peer that has counted as unreachable."""
+        return self.cluster is not None and self.cluster.peer_sync_state() not in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def may_trust_silence(self, sharing_tag: bytes, since_ms: int) -> bool:
         """Return True if this node would know of any message that a party has sent since a Unix time.
@@ -180,7 +182,7 @@ class DialogStore:
         verdict, sole_since_ms = read_verdict(self.cluster, sharing_tag)
         if verdict is not Verdict.SOLE:
             return False
-        if self.peer_replication_state() == PEERS_IN_SYNC:
+        if not self.may_lack_peer_changes():
             return True
         return 0 < sole_since_ms <= since_ms and not self.is_split_brain()
 
@@ -190,12 +192,12 @@ class DialogStore:
 
     def has_just_lost_peer(self) -> bool:
         """Return True in the first seconds without replication, in which the virtual IP may move."""
-        is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
+        is_waiting = self.may_lack_peer_changes()
         return is_waiting and not DialogReplicationTimestamps(self.table).is_long_replication_outage(self.wall_ms)
 
     def is_split_brain(self) -> bool:
         """Return True during a split brain: an unreachable peer seems to be handling calls too."""
-        is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
+        is_waiting = self.may_lack_peer_changes()
         return is_waiting and DialogReplicationTimestamps(self.table).is_split_brain(self.wall_ms)
 
     def encode_with_new_version(self, mutable_record: bytearray, previous_version: int) -> bytes:

@@ -36,7 +36,6 @@ from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_DROPPED_UNREPLICATED, LOCK_TIMEOUTS, STALE_DIALOG_PROFILE_ENTRIES_REMOVED
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
@@ -104,7 +103,7 @@ class DialogSweep:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
         store = self.dialog_tracker.store
         checked_count = 0
-        is_in_sync = store.peer_replication_state() == PEERS_IN_SYNC
+        is_in_sync = not store.may_lack_peer_changes()
         self._sweeps_since_peer_sync = self._sweeps_since_peer_sync + 1 if is_in_sync else 0
         if not is_in_sync or self._sweeps_since_peer_sync >= _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             self._has_seen_split_brain = store.is_split_brain()
@@ -175,7 +174,7 @@ class DialogSweep:
         The wait ends early if the dialog table is nearly full.
         """
         has_swept_enough = self._sweeps_since_peer_sync >= _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
-        if has_swept_enough and self.dialog_tracker.store.peer_replication_state() == PEERS_IN_SYNC:
+        if has_swept_enough and not self.dialog_tracker.store.may_lack_peer_changes():
             return False
         return not self.is_dialog_table_nearly_full
 

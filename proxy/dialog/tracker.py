@@ -61,7 +61,6 @@ from proxy.limits.counters import CORRUPT_SHM_RECORDS, CREATED_DIALOGS, DIALOGS_
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.opensips_hash import cluster_wide_dialog_id
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.message import Message
 
 if not cython.compiled:
@@ -210,7 +209,7 @@ class DialogTracker:
         `branch` is the branch parameter of the caller's Via.
         """
         store = self.store
-        if store.peer_replication_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
+        if store.may_lack_peer_changes() and self.match_dialog(response) is None:
             parties = response.call_id, response.from_tag, EMPTY_BYTES, False, EMPTY_BYTES
             timestamp = store.wall_ms, store.clock_step_ms()
             invite = response.cseq, response.status, self._branch_hash(branch, EMPTY_BYTES)

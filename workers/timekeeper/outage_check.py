@@ -14,7 +14,6 @@ from proxy.dialog.store import dialog_record_version
 from proxy.dialog.sweep import STATUS_REQUEST_TIMEOUT
 from proxy.dialog.tracker import DialogTracker
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.versions.hlc import version_timestamp_ms
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
@@ -88,6 +87,6 @@ class OutageCheck:
         if not is_ringing:
             dialog.update(self._outage.mark_unverified)
             return send_to_worker_owning_call(self._process_context, dialog.call_id, InternalMessage.PING_DIALOG, key)
-        if store.peer_replication_state() != PEERS_IN_SYNC:
+        if store.may_lack_peer_changes():
             return False
         return dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.SETUP_TIMEOUT, STATUS_REQUEST_TIMEOUT)

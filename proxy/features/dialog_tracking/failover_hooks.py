@@ -24,7 +24,6 @@ from proxy.features.dialog_tracking.unreplicated import (
     guess_branches_to_cancel,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
@@ -106,7 +105,7 @@ class FailoverHooks(FailoverObserver):
 
     def peers_may_have_unreplicated_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
-        return self.dialog_tracker.store.peer_replication_state() != PEERS_IN_SYNC
+        return self.dialog_tracker.store.may_lack_peer_changes()
 
     def take_over_orphaned_call_setup(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
         """Take over the unanswered call that a message belongs to from another worker or node.

@@ -67,7 +67,6 @@ from proxy.features.dialog_tracking.setup_state import (
     store_pending_invite_state,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.header_ids import SESSION_EXPIRES
 from proxy.sip.message import Message
@@ -107,7 +106,7 @@ class ForkTracker(ForkObserver):
             store_pending_invite_state(dialog, fork, self.pid)
             if fork.cancelled:  # the record may be gone before the branches time out
                 self._expect_late_answers(fork, dialog)
-            if dialog.store.rules.replicated and dialog.store.peer_replication_state() != PEERS_IN_SYNC:
+            if dialog.store.rules.replicated and dialog.store.may_lack_peer_changes():
                 _send_100_trying_now(fork)
 
     def _identify_gateway_branches(self, fork: Fork, dialog: Dialog) -> None:

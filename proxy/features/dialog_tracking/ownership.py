@@ -6,7 +6,6 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from proxy.dialog.store import DialogStore
-from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 
 
 class Owner(Enum):
@@ -48,6 +47,5 @@ def find_ownership_rule(store: DialogStore, own_pid: int, owner_node: int, owner
         owner = Owner.THIS_WORKER if owner_pid == own_pid else Owner.OTHER_WORKER
     else:
         is_adopted = store.cluster is not None and store.cluster.has_adopted(owner_node)
-        is_in_sync = store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
-        owner = Owner.PEER if is_in_sync and not is_adopted else Owner.FAILED_PEER
+        owner = Owner.FAILED_PEER if is_adopted or store.has_lost_peer() else Owner.PEER
     return _RULES[store.rules.is_anycast_cluster, owner]

@@ -18,7 +18,6 @@ from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
 from proxy.transaction.timers import TimerOwner
 
@@ -36,7 +35,7 @@ def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
     every call that a peer knows, and so may have adopted.
     """
     store = dialog.store
-    if store.peer_replication_state() == PEERS_IN_SYNC:
+    if not store.may_lack_peer_changes():
         return False
     if store.rules.is_anycast_cluster:
         is_replicated = DialogReplicationTimestamps(store.table).is_call_known_to_peers(dialog.created_ms)

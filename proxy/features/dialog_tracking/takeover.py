@@ -62,7 +62,6 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
-from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
@@ -135,7 +134,7 @@ class CallSetupFailover:
         self.filter_for_unknown_call_messages = UnreplicatedDialogFilter(self.worker, self.dialog_store)
         self.worker.features[UnreplicatedDialogFilter] = self.filter_for_unknown_call_messages
         self.worker.features[SplitBrainCallProber] = SplitBrainCallProber(self.call_tracker)
-        self.peer_replication_state = PEERS_IN_SYNC
+        self.has_lost_peer = False
         self.next_dialog_scan_at = inf
         self.network_outage_started_at = inf
         self.peer_resync_deadline = 0.0
@@ -266,9 +265,9 @@ class CallSetupFailover:
         The start and end of an outage are recorded. Once the peers are in sync again, the ACKs,
         BYEs and responses that they received for this worker's calls are applied.
         """
-        previous, state = self.peer_replication_state, self.dialog_store.peer_replication_state()
+        had_lost_peer = self.has_lost_peer
         # A late heartbeat is not an outage, and must not trigger a scan of the table.
-        self.peer_replication_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
+        self.has_lost_peer = self.dialog_store.has_lost_peer()
         now = self.worker.now
         if self.dialog_store.is_isolated():
             self.network_outage_started_at = min(self.network_outage_started_at, now)
@@ -277,10 +276,10 @@ class CallSetupFailover:
                 self.peer_resync_deadline = now + _MAX_PEER_RESYNC_WAIT_S
                 self.outage_ended_at_unix_ms = self.worker.wall_ms - _OUTAGE_END_BACKDATING_MS
             self.network_outage_started_at = inf
-        if self.peer_replication_state == PEERS_IN_SYNC and previous != PEERS_IN_SYNC:
+        if had_lost_peer and not self.has_lost_peer:
             self._apply_deferred_dialog_events()
             self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
-        elif previous == PEERS_IN_SYNC != self.peer_replication_state and self.dialog_store.rules.is_anycast_cluster:
+        elif self.has_lost_peer and not had_lost_peer and self.dialog_store.rules.is_anycast_cluster:
             RingingRecovery(self.worker.transaction_layer).start(now)
 
     def _apply_deferred_dialog_events(self) -> None:

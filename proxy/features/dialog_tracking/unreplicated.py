@@ -24,7 +24,6 @@ from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.uri import parse_uri
 
@@ -58,7 +57,7 @@ class UnreplicatedDialogFilter(Feature):
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
         here yet. It cannot be routed without the record, and its sender will retransmit it.
         """
-        if self.dialog_store.peer_replication_state() == PEERS_IN_SYNC or request.source.transport:
+        if not self.dialog_store.may_lack_peer_changes() or request.source.transport:
             return
         message = request.message
         is_hidden = request.in_dialog and is_topology_hiding_contact(message.request_uri)
@@ -90,7 +89,7 @@ class UnreplicatedDialogFilter(Feature):
         A 481 to a CANCEL is dropped, because `guess_branches_to_cancel` may have sent that CANCEL
         to the wrong gateway.
         """
-        if self.dialog_store.peer_replication_state() == PEERS_IN_SYNC:
+        if not self.dialog_store.may_lack_peer_changes():
             return False
         call, now = (message.call_id, message.from_tag), self.worker.now
         if message.is_request:
@@ -187,7 +186,7 @@ def may_peer_have_seen_answer(call: Dialog) -> bool:
     if not store.rules.replicated:
         return False
     is_handled_here = call.owner_node == store.rules.node_id and not store.rules.is_anycast_cluster
-    return not is_handled_here or store.peer_replication_state() != PEERS_IN_SYNC
+    return not is_handled_here or store.may_lack_peer_changes()
 
 
 def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None:
@@ -198,7 +197,7 @@ def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None
     the true one.
     """
     store = dialog.store
-    if request_method in ("INVITE", "REFER") and store.peer_replication_state() != PEERS_IN_SYNC:
+    if request_method in ("INVITE", "REFER") and store.may_lack_peer_changes():
         dialog.update(infer_answer)
 
 

@@ -16,7 +16,6 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_pstn_number_at_trusted_host
 from proxy.limits.counters import REQUESTS_DROPPED
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
 def must_wait_for_dialog_replication(forwarding_state: ForwardingState) -> bool:
@@ -34,7 +33,7 @@ def must_wait_for_dialog_replication(forwarding_state: ForwardingState) -> bool:
         # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
         if not dialog.is_live:
             return False
-    elif tracker.store.peer_replication_state() == PEERS_IN_SYNC:
+    elif not tracker.store.may_lack_peer_changes():
         return False
     try:
         return not forwarding_state.is_invite or is_pstn_number_at_trusted_host(

@@ -55,7 +55,6 @@ from proxy.features.uac.leg import Legs
 from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
 from proxy.features.uac.repeated_pings import PingRepeater
 from proxy.limits.counters import DIALOG_PINGS
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.layer import Transaction
 from proxy.versions.hlc import version_timestamp_ms
 
@@ -131,7 +130,7 @@ class InDialogSender(ByeSender):
         That happens if a node saw the BYE before it learned of the transfer.
         """
         store, bridge = self.tracker.store, dialog.bridge
-        if not store.rules.replicated or store.peer_replication_state() != PEERS_IN_SYNC:
+        if not store.rules.replicated or store.may_lack_peer_changes():
             return False
         if bridge is None or bridge.bridged_call_reference is None or dialog.transfer:
             return False
@@ -150,7 +149,7 @@ class InDialogSender(ByeSender):
         changed_ms = version_timestamp_ms(dialog.version)
         activated_ms = dialog.sharing_tag_epoch() >> NODE_ID_BITS_IN_TAG_EPOCH
         is_recent = 0 < activated_ms < changed_ms and abs(store.wall_ms - changed_ms) < _PEER_TRANSFER_IDLE_TIMEOUT_MS
-        return is_recent and store.peer_replication_state() != PEERS_IN_SYNC
+        return is_recent and store.may_lack_peer_changes()
 
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
@@ -339,9 +338,7 @@ class InDialogSender(ByeSender):
             sent_at_ms = store.wall_ms - int(self.worker.transaction_layer.transaction_timeout_s * 1_000)
             if not store.may_trust_silence(dialog.sharing_tag, sent_at_ms):
                 return  # the peer may have received the response
-        elif store.peer_replication_state() != PEERS_IN_SYNC and not self._on_481_while_peer_unreachable(
-            dialog, to_caller
-        ):
+        elif store.may_lack_peer_changes() and not self._on_481_while_peer_unreachable(dialog, to_caller):
             return  # the peer may know why the dialog is gone
         if not [observer for observer in self.observers if observer.on_party_lost(dialog.party(party))]:
             self.end_call(dialog, reason)

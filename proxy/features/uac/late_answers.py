@@ -34,7 +34,6 @@ from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import LATE_ANSWERS
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.opensips_hash import cluster_wide_dialog_id
-from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.sip.address import Address
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_name_addr, parse_via
@@ -143,7 +142,7 @@ class LateAnswers:
         return next(((tag, payer) for branch, tag, payer in answers if branch == via_branch), (b"", b""))
 
     def _are_peers_in_sync(self) -> bool:
-        return self._tracker.store.peer_replication_state() == PEERS_IN_SYNC
+        return not self._tracker.store.may_lack_peer_changes()
 
     def _load_call(self, attempt: Attempt) -> Dialog | None:
         for key in (attempt.key, attempt.key + b"\0" + attempt.dialog_id):
