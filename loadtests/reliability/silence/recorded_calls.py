@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
+from itertools import count
 from typing import Final, cast
 
 from loadtests.phones.wire import ReceivedSipMessage
@@ -15,6 +16,7 @@ from loadtests.reliability.silence.deployment import LongCalls
 from loadtests.reliability.silence.sipp_recorder import TONE_COUNT, build_tone
 
 EVENTS: Final = ("nothing", "early media", "fork", "hold", "codec change", "transfer", "parking")
+_SECOND_PHONE_FIRST_ID: Final = 1_000_000
 
 
 class _ToneStream(AudioStream):
@@ -113,9 +115,18 @@ class RecordedCalls(LongCalls):
         """Start a call that is prepared for one of the `EVENTS`."""
         call = self.start_call(["transferred" if event == "transfer" else kind])
         self._event_by_call[call] = event
-        if event == "fork":
-            self._add_phone(call, call.dialled_number).register(lambda *_: None)
         return Conversation(call, event)
+
+    def _dial(self, call: Call, caller: UserAgent) -> None:
+        """Send the INVITE. For a fork, register the callee's second phone first."""
+        dial = partial(super()._dial, call, caller)
+        if self._event_by_call.get(call) != "fork":
+            dial()
+            return
+        phone = self._add_phone(call, call.dialled_number)
+        # An agent's tags consist of its user and a number, and two phones must not have the same (RFC 3261 §19.3).
+        phone._unique_id_counter = count(_SECOND_PHONE_FIRST_ID)
+        phone.register(lambda status, _: dial() if status == 200 else None)
 
     def _on_incoming_call(self, leg: Leg, invite: ReceivedSipMessage) -> None:
         call = self.find_call_by_dialled_uri(invite.get("to"))

@@ -32,6 +32,7 @@ from statistics import median
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE
+from loadtests.nodes.servers import ServerFailed
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.audio import Reception, count_silence_s
 from loadtests.reliability.ledger.cdr_audit import Cdr
@@ -110,8 +111,12 @@ class _Trial:
         self._expect(f"not recorded after {step}", list_unrecorded)
 
     def _send_command(self, command: str, conversations: list[Conversation]) -> None:
+        """Pause or resume recordings. A failure is a violation, but the later steps still run."""
         for each in conversations:
-            self._pair.active_node.ctl(command, dialog_id=each.call_id)
+            try:
+                self._pair.active_node.ctl(command, dialog_id=each.call_id)
+            except ServerFailed as error:
+                self._fail(str(error), [each])
 
     def _run_step(self, name: str, step: Callable[[], object], paused: list[Conversation]) -> None:
         self._parties.run_during(lambda: self._send_command("recording_pause", paused))
@@ -127,7 +132,8 @@ class _Trial:
         self._fail(f"audio in a pause during {name}", leaks)
         self._parties.run_during(lambda: self._send_command("recording_resume", paused))
         self._expect_audio(f"{name} and a pause", self._conversations)
-        print(f"{name}: {len(self.violations) - known_violations} violations", file=sys.stderr, flush=True)
+        found = self.violations[known_violations:]
+        print(f"{name}: {len(found)} violations", *found, sep="\n  ", file=sys.stderr, flush=True)
 
     def run_matrix(self) -> LoadTestJsonReport:
         """Take two calls through each event, and all calls through each fault."""
@@ -274,7 +280,8 @@ def _has_foreign_tone(conversation: Conversation, sessions: list[RecordingSessio
 
 def _run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     gc.disable()  # a full collection would stop all parties
-    interval_s, limit = max(0.02, 4 * args.calls / args.packets), 2 * args.calls + 100
+    interval_s = max(0.02, 4 * (args.calls or 2 * len(EVENTS)) / args.packets)
+    limit = 2 * args.calls + 100
     with deploy(args, directory / "pair", "local") as pair, ExitStack() as stack:
         parties = stack.enter_context(closing(UserAgentEventLoop(args.seed, 0, "udp", RecordedCalls)))
         assert isinstance(parties.traffic, RecordedCalls)

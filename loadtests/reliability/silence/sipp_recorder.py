@@ -106,11 +106,13 @@ class SippRecorder:
         self._scheduler.call_later(_POLL_INTERVAL_S, self._poll)
 
     def read_packets(self) -> None:
-        """Add the packets that have arrived to their tracks."""
+        """Add the packets that have arrived to their tracks. After `kill` they are lost, as in a real crash."""
         for key, _ in self._selector.select(0):
             rtp_socket, track = key.data
             with suppress(BlockingIOError):
                 while packet := rtp_socket.recv(2_048):
+                    if self._process.returncode is not None:
+                        continue
                     sequence, _, ssrc = struct.unpack_from("!HII", packet, 2)
                     track.last_packet_at = self._scheduler.now
                     track.receptions[self._find_tone(packet[12:])].on_packet(self._scheduler.now, ssrc, sequence)

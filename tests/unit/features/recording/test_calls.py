@@ -65,6 +65,7 @@ def test_fork_with_early_media_records_the_phone_that_answers(office, winner):
     alice.checker.checks_origin = False  # the relay numbers the early answers of all phones in one sequence
     alice.dial("bob"), answer_with_early_sdp(phones[winner].call)
     office.assert_recorded(alice.call, phones[winner].call)
+    office.assert_audible(alice.call, phones[winner].call)
     office.finish(alice.call)
 
 
