@@ -29,7 +29,7 @@ from proxy.sip.headers import parse_name_addr, unquote
 
 CONFIRMATION_TIMEOUT_S: Final = 2.0
 CONFIRMATION_POLL_S: Final = 0.1
-DEFAULT_MAX_GAP_S: Final = 10  # of a required recording; a silent recorder is replaced within half of that
+DEFAULT_MAX_GAP_S: Final = 10  # of a required recording; a silent recorder is replaced well within that
 _MAX_GAP_RANGE_S: Final = (2, 3_600)
 # Evidence is at most five seconds old, which is the interval of the checks of a recorder that accepts no OPTIONS.
 _EVIDENCE_TTL_MS: Final = 6_000

@@ -218,6 +218,11 @@ class Recorder:
             session.agreed_digest = b""  # so that the step sends a re-INVITE
             session.store(found[1])
 
+    @property
+    def stalls_at_ms(self) -> int:
+        """The time at which `give_up_if_failed` must look at an overdue ping; 0 if there is none."""
+        return 0 if self._check is None else self._check.stalls_at_ms
+
     def on_bye_accepted(self, leg_key: bytes) -> None:
         """Take the 2xx to the BYE at the end of a session as the recorder's last confirmation."""
         if self._check is not None and self._check.leg.reference.dialog_key == leg_key:
@@ -248,21 +253,28 @@ class Recorder:
         if check.has_lost_session:
             return "it has lost the session"
         is_silent = check.silent_ms >= self._set.timeout_s(state) * 1_000 - CHECK_TOLERANCE_MS
-        if not is_silent and not check.is_unreachable:
+        has_stalled = check.has_stalled and self._set.allows_early_failover(state)
+        if not is_silent and not has_stalled and not check.is_unreachable:
             return ""
         # The fault may be this node's, so the only recorder keeps the call for as long as a transaction would wait.
         is_hopeless = check.silent_ms >= self._worker.transaction_layer.transaction_timeout_s * 1_000
+        self._start_new_round_if_stable(state)
         if not is_hopeless and not self._set.list_candidates(state, name):
             return ""
         self._set.note_unreachable(name)
         return "it is unreachable" if check.is_unreachable else "it does not respond"
 
+    def _start_new_round_if_stable(self, state: RecordingState) -> None:
+        """Make the recorders that have failed candidates again, if the current one has worked for long enough."""
+        dialog = self._legs.tracker.get_dialog(state.leg_key)
+        if dialog is not None and 0 < dialog.answered_ms < self._worker.wall_ms - _STABLE_AFTER_MS:
+            state.failed_recorders, state.failure_count = b"", 0
+
     def give_up(self, call: Dialog, state: RecordingState, name: bytes, cause: str) -> None:
         """End the dialog with the failed recorder `name`, and plan the next INVITE."""
         now_ms, dialog = self._worker.wall_ms, self._legs.tracker.get_dialog(state.leg_key)
         answered_ms = 0 if dialog is None else dialog.answered_ms
-        if 0 < answered_ms < now_ms - _STABLE_AFTER_MS:
-            state.failed_recorders, state.failure_count = b"", 0
+        self._start_new_round_if_stable(state)
         has_next = bool(self._set.list_candidates(state, name)) and bool(name or not state.failure_count)
         if has_next:
             delay_ms = 0

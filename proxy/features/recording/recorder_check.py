@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from proxy.features.recording.accounts import Accounts
 from proxy.features.uac.change import LegState
@@ -15,9 +15,18 @@ CHECK_INTERVAL_MS: Final = 1_000
 CHECK_TOLERANCE_MS: Final = 100  # a check may be this early
 _OVERDUE_MS: Final = CHECK_INTERVAL_MS - CHECK_TOLERANCE_MS  # a request has been retransmitted once by then
 _REFRESH_INTERVAL_MS: Final = 5 * CHECK_INTERVAL_MS - CHECK_TOLERANCE_MS
-_MAX_PENDING_PINGS: Final = 2
+_MAX_PENDING_PINGS: Final = 4  # so that a slow recorder's response counts for as long as the default response timeout
+# A recorder that has been prompt gets this long for a second ping. With the second before the first ping and the second
+# between the two, a failure then costs less than three seconds.
+_SECOND_PING_TIMEOUT_MS: Final = 700
+_RESPONSE_TIME_SAMPLES: Final = 30
 _MAX_FAILED_PINGS: Final = 2  # a single one may have crossed the closing of an idle connection
 _STATUS_NO_SUCH_DIALOG: Final = 481
+
+
+class _Ping(NamedTuple):
+    cseq: int
+    sent_at_ms: int
 
 
 class RecorderCheck:
@@ -31,8 +40,10 @@ class RecorderCheck:
         self.leg, self._worker = leg, leg.worker
         self._accounts: Accounts | None = accounts
         self._on_change = on_change
-        self._pending_pings: deque[int] = deque()  # their CSeq numbers
+        self._pending_pings: deque[_Ping] = deque()
         self._waiting_since_ms = 0  # for the oldest request since the last response
+        self._response_times_ms: deque[int] = deque([0], maxlen=_RESPONSE_TIME_SAMPLES)  # of the latest pings
+        self.stalls_at_ms = 0  # when its silence becomes unusual; 0 unless a ping is overdue
         self._accepts_pings = False
         self._next_refresh_ms = 0
         self._failed_pings = 0
@@ -44,6 +55,11 @@ class RecorderCheck:
         return self._worker.wall_ms - self._waiting_since_ms if self._waiting_since_ms else 0
 
     @property
+    def has_stalled(self) -> bool:
+        """True if the recorder has missed two pings, and is silent for twice its longest recent response time."""
+        return 0 < self.stalls_at_ms <= self._worker.wall_ms
+
+    @property
     def is_unreachable(self) -> bool:
         """True if the recorder's port is closed, or something else responds in its place."""
         return self._failed_pings >= _MAX_FAILED_PINGS
@@ -51,11 +67,15 @@ class RecorderCheck:
     def run(self) -> bool:
         """Do one check. Return True if the recorder is to get a re-INVITE, because it accepts no OPTIONS."""
         now_ms = self._worker.wall_ms
-        self._report_if_overdue()
+        is_overdue = self._report_if_overdue()
         # A ping that overtook a lost re-INVITE would have the recorder reject its retransmission (RFC 3261 §12.2.2).
         if self.leg.state is LegState.PENDING:
             return False
         if self._accepts_pings:
+            if is_overdue and not self.stalls_at_ms:
+                # The timeout starts now, because this worker may have been too busy to read the first response.
+                usual_until_ms = self._waiting_since_ms + 2 * max(self._response_times_ms)
+                self.stalls_at_ms = max(now_ms + _SECOND_PING_TIMEOUT_MS, usual_until_ms)
             self.on_request_sent()
             self._ping()
             return False
@@ -69,13 +89,22 @@ class RecorderCheck:
     def _ping(self) -> None:
         """Send a new ping, because the growing intervals between retransmissions would miss a recorder's return."""
         if len(self._pending_pings) >= _MAX_PENDING_PINGS:
-            self.leg.abandon_ping(self._pending_pings.popleft())
-        self._pending_pings.append(self.leg.ping(partial(self._on_ping_status, self._worker.wall_ms)))
+            self.leg.abandon_ping(self._pending_pings.popleft().cseq)
+        now_ms = self._worker.wall_ms
+        self._pending_pings.append(_Ping(self.leg.ping(partial(self._on_ping_status, now_ms)), now_ms))
+
+    def _forget_pings(self, until_ms: int) -> None:
+        """Stop the pings before one that has succeeded, because their lower CSeq would get 500 (RFC 3261 §12.2.2)."""
+        while self._pending_pings and self._pending_pings[0].sent_at_ms <= until_ms:
+            ping = self._pending_pings.popleft()
+            if ping.sent_at_ms < until_ms:
+                self.leg.abandon_ping(ping.cseq)
 
     def _on_ping_status(self, sent_at_ms: int, status: int) -> None:
         if 200 <= status < 300:
             self._accepts_pings = True
-            self._pending_pings.clear()
+            self._forget_pings(sent_at_ms)
+            self._response_times_ms.append(self._worker.wall_ms - sent_at_ms)
             self.on_response(sent_at_ms)
         elif status == _STATUS_NO_SUCH_DIALOG:
             self.has_lost_session = True
@@ -92,7 +121,7 @@ class RecorderCheck:
     def on_response(self, sent_at_ms: int) -> None:
         """Note a response that shows that the recorder has the session, to a request of this time."""
         was_overdue = self._report_if_overdue()
-        self._waiting_since_ms = self._failed_pings = 0
+        self._waiting_since_ms = self._failed_pings = self.stalls_at_ms = 0
         if self._accounts is not None:
             self._accounts.on_response(self._worker.wall_ms if was_overdue else sent_at_ms)
 

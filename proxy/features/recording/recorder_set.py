@@ -11,6 +11,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.recording import RecordingState
 from proxy.features.gateways.failover import Gateways, relay_to
+from proxy.features.gateways.gateway_sets import FailoverTimeouts
 from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
@@ -19,6 +20,9 @@ from proxy.sip.uri import parse_uri
 
 # A large INVITE tries TCP before UDP. A firewall may drop that silently, and the call is not recorded meanwhile.
 _TCP_ATTEMPT_S: Final = 1.5
+# A working recorder sends 100 Trying within 200 ms (RFC 3261 §17.2.1). The next one must record within three seconds.
+_FIRST_RESPONSE_TIMEOUT_S: Final = 2.5
+_DEFAULT_TIMEOUT_S: Final = FailoverTimeouts().response_timeout
 
 
 class RecorderSet:
@@ -44,6 +48,10 @@ class RecorderSet:
         """Return the set's `silence` setting."""
         gateways = self._worker.features.get(Gateways)
         return 0.0 if gateways is None else gateways.get_timeouts(state.gateway_set.decode()).response_timeout
+
+    def allows_early_failover(self, state: RecordingState) -> bool:
+        """Return True if a silent recorder may be replaced before `silence`, because the operator has not raised it."""
+        return self.timeout_s(state) <= _DEFAULT_TIMEOUT_S
 
     def select_host(self, state: RecordingState) -> str:
         """Select the recorder for the next INVITE, and return the host of its URI; empty if there is none."""
@@ -74,7 +82,8 @@ class RecorderSet:
 
     async def route_invite(self, state: RecordingState, request: ProxyRequest) -> None:
         """Route the INVITE to one recorder, which must answer within the response timeout of its set."""
-        routes, timeout_s = Routes(self._selected or self.list_candidates(state)), self.timeout_s(state)
+        candidates = self._selected or self.list_candidates(state)
+        routes, timeout_s = Routes(candidates), self.timeout_s(state)
         routes.set_name = state.gateway_set.decode()
         self._selected, self.invited_name = [], b""
         if self.has_recorder_returned():
@@ -84,10 +93,21 @@ class RecorderSet:
             return
         fall_back = OneShotCallback(partial(_fall_back_to_udp, request))
         self._worker.transaction_layer.timers.start(self._worker.now, _TCP_ATTEMPT_S, fall_back, 0)
+        # Once all recorders have failed in turn, a slow one is better than none.
+        if len(candidates) > 1 and not state.failure_count and self.allows_early_failover(state):
+            time_out = OneShotCallback(partial(_time_out_if_silent, request))
+            self._worker.transaction_layer.timers.start(self._worker.now, _FIRST_RESPONSE_TIMEOUT_S, time_out, 0)
         result = await relay_to(request, routes, None, 1, (), timeout_s + _TCP_ATTEMPT_S, timeout_s)
         self.invited_name = result.tried[0].name_bytes if result.tried else b""
         if result.tried and result.gateway is None and result.response is None:
             self.note_unreachable(self.invited_name)
+
+
+def _time_out_if_silent(request: ProxyRequest) -> None:
+    """End an INVITE's current attempt if that has not even had a provisional response."""
+    fork = request.fork
+    if fork is not None and fork.branches and fork.branches[-1].state == CALLING and not fork.branches[-1].is_timed_out:
+        fork.on_response_timeout(fork.branches[-1], request.worker.now)
 
 
 def _fall_back_to_udp(request: ProxyRequest) -> None:

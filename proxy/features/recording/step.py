@@ -90,6 +90,8 @@ class RecordingStep:
             is_settled = is_done and not has_failed and recorded.state.phase != RecordingPhase.UNRECORDED
             self._settled_inputs = inputs if is_settled else None
         delay_ms = max(self._next_check_ms - self._worker.wall_ms, 0)
+        if self.recorder.stalls_at_ms > self._worker.wall_ms:
+            delay_ms = min(delay_ms, self.recorder.stalls_at_ms - self._worker.wall_ms)
         return min(delay_ms, _CHANGE_POLL_MS) if recorded.is_changing else delay_ms
 
     def _list_inputs(self, recorded: RecordedCall) -> list[object]:

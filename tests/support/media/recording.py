@@ -79,6 +79,8 @@ class Recorder:
         self.codec = ""  # the payload type that it selects; by default the first one offered
         self.rejected_labels: set[int] = set()
         self.is_connected = True  # False: it neither responds nor gets any audio
+        self.delay_ms = 0  # until what it sends leaves
+        self._delayed: list[tuple[int, bytes]] = []
         self._offer = ""  # the server's latest SDP
         self._srtp_by_key: dict[str, SrtpStream] = {}
 
@@ -103,7 +105,12 @@ class Recorder:
 
     def send(self, data: bytes) -> None:
         self.checker.observe(parse(data), is_sent=True)
-        self.office.send(self, data)
+        self._delayed.append((self.office.world.worker.wall_ms + self.delay_ms, data))
+        self.send_due_messages()
+
+    def send_due_messages(self) -> None:
+        while self._delayed and self._delayed[0][0] <= self.office.world.worker.wall_ms:
+            self.office.send(self, self._delayed.pop(0)[1])
 
     def build_sdp(self) -> str:
         self.version += 1
@@ -162,7 +169,8 @@ class Recorder:
 class RecordingOffice(Office):
     """Its gateway set `recorders` has the members `first` and `second`, in this order."""
 
-    def __init__(self, directory, relay, is_b2bua: bool = False, recorder_count: int = 2) -> None:
+    def __init__(self, directory, relay, is_b2bua: bool = False, recorder_count: int = 2, **set_options) -> None:
+        self._set_options = set_options
         self.sockets, self._socket_of = ExitStack(), {}
         self.record_options = {}
         self.muted: set[Session] = set()
@@ -183,6 +191,7 @@ class RecordingOffice(Office):
         uris = [{"uri": f"sip:srs@{each.at.host.decode()}"} for each in self.recorders]
         members = dict(zip(("first", "second"), uris, strict=False))
         sets = {"recorders": {"order": "listed", "members": members}, "others": {"members": {"third": uris[-1]}}}
+        sets["recorders"] |= self._set_options
         self.gateways = FakeGateways(self.world, sets, {})
 
     def restart_worker(self) -> None:
@@ -245,6 +254,8 @@ class RecordingOffice(Office):
             super().run((_SLOT_MS - self._slot_ms) / 1_000)
             remaining_ms -= _SLOT_MS - self._slot_ms
             self._slot_ms = 0
+            for recorder in self.recorders:
+                recorder.send_due_messages()
             self._talk()
         self._slot_ms += remaining_ms
         super().run(remaining_ms / 1_000)

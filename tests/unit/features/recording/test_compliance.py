@@ -134,8 +134,8 @@ def test_status_says_recording_only_with_evidence(office):
     assert read("state", "seconds_unrecorded") == ["recording", 0]
     office.set_paused(call, True), office.wait(2)
     assert read("state", "paused", "seconds_paused") == ["paused", True, 2]
-    office.set_paused(call, False), office.wait(2), office.recorders[0].lose_power(), office.wait(3)
-    assert read("state", "seconds_unrecorded") == ["unrecorded", 3]
+    office.set_paused(call, False), office.wait(2), office.recorders[0].lose_power(), office.wait(2)
+    assert read("state", "seconds_unrecorded") == ["unrecorded", 2]
     office.wait(4)
     assert read("state", "recorder", "recorders") == ["recording", "second", ["first", "second"]]
 

@@ -22,7 +22,7 @@ def count_requests(*calls):
     return sum(message.is_request for call in calls for message in call.sip.received)
 
 
-@pytest.mark.parametrize(("status", "gap"), [(503, 0), (488, 0), (0, 4)])
+@pytest.mark.parametrize(("status", "gap"), [(503, 0), (488, 0), (0, 2.6)])
 def test_next_recorder_takes_a_call_that_the_first_does_not(office, status, gap):
     office.recorders[0].status = status
     calls = office.connect()
@@ -57,7 +57,7 @@ def leaves_a_load_balancer(office, recorder):
     recorder.status = 503
 
 
-LONGEST_GAP_BY_FAULT = {hangs_up: 0.2, restarts: 1.2, crashes: 2.2, leaves_a_load_balancer: 2.2, loses_power: 5.2}
+LONGEST_GAP_BY_FAULT = {hangs_up: 0.2, restarts: 1.2, crashes: 2.2, leaves_a_load_balancer: 2.2, loses_power: 3}
 
 
 @pytest.mark.parametrize(("fault", "longest_gap"), LONGEST_GAP_BY_FAULT.items())
@@ -86,6 +86,83 @@ def test_former_recorder_gets_no_audio_while_the_next_one_is_asked(office):
     office.assert_unrecorded(*calls)
 
 
+@pytest.mark.parametrize("seconds_after_ping", [0.1, 0.5, 0.9])
+def test_silent_recorder_costs_at_most_three_seconds(office, seconds_after_ping):
+    calls = office.connect()
+    office.wait(3), office.run(seconds_after_ping), office.recorders[0].lose_power(), office.wait(4)
+    assert office.missed_s <= 3
+    office.assert_recorded(*calls, by=1)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] <= 3
+
+
+@pytest.mark.parametrize(
+    "delays_ms", [[1_400, 0, 1_400], [1_200, 2_200, 0, 3_400, 3_400]], ids=["suddenly", "more and more"]
+)
+def test_slow_recorder_keeps_the_call(office, delays_ms):
+    calls, (first, second) = office.connect(), office.recorders
+    office.wait(3)
+    for first.delay_ms in [*delays_ms, 0]:
+        office.wait(5)
+    office.assert_recorded(*calls)
+    assert not second.sip.received
+    assert office.missed_s == 0
+    office.finish(calls[0], has_doubt=True)
+
+
+def test_recorder_that_is_slow_to_answer_gets_the_call(office):
+    first, second = office.recorders
+    first.status = 100
+    calls = office.connect()
+    office.wait(3), office.run(0.6)
+    first.status = 200
+    first.receive(first.invites[-1]), office.assert_recorded(*calls)
+    assert not second.sip.received
+    office.finish(calls[0])
+
+
+def test_slow_recorder_gets_the_call_if_no_other_one_does(office):
+    first, second = office.recorders
+    first.status, second.status = 0, 503
+    office.expected_warnings.add("late answer hung up")  # to the INVITE of the first round
+    calls = office.connect()
+    office.wait(7)
+    first.status = 200
+    first.receive(first.invites[-1]), office.assert_recorded(*calls)
+    office.finish(calls[0])
+
+
+def test_recorder_that_has_returned_replaces_its_silent_successor(office):
+    calls, (first, second) = office.connect(), office.recorders
+    office.wait(2), hangs_up(office, first), office.wait(31)
+    second.lose_power(), office.wait(3)
+    office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["recorders"] == ["first", "second", "first"]
+
+
+@one_recorder
+def test_lost_pings_are_not_retransmitted_after_a_later_one_has_succeeded(office):
+    calls, (recorder,) = office.connect(), office.recorders
+    office.wait(3)
+    recorder.is_connected = False
+    office.wait(3), office.run(0.6)
+    recorder.is_connected = True
+    office.wait(6)
+    numbers = [each.cseq for each in recorder.sip.received if each.method == "OPTIONS"]
+    assert numbers == sorted(numbers)
+    office.finish(calls[0])
+
+
+def test_lost_ping_is_a_false_alarm(office):
+    calls, first = office.connect(), office.recorders[0]
+    office.wait(3), office.run(0.9)
+    first.is_connected = False
+    office.run(1.4)
+    first.is_connected = True
+    office.wait(5), office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["recorders"] == ["first"]
+
+
+@pytest.mark.parametrize("office", [{"recorder_count": 1}, {"silence": 5}], indirect=True, ids=["alone", "raised"])
 def test_short_silence_is_a_false_alarm(office):
     calls, first = office.connect(), office.recorders[0]
     office.wait(9)
