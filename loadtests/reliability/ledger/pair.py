@@ -111,7 +111,7 @@ class HighAvailabilityNode(Sipherd):
         directory = self.directory
         texts = {
             "keepalived.conf": keepalived.build_keepalived_config(VIRTUAL_IP),
-            "tell-keepalived": keepalived.SHIPPED_CONFIG_PATH.with_name("tell-keepalived").read_text(),
+            "tell-keepalived": (self.source_root / "conf/failover/tell-keepalived").read_text(),
         }
         for name, text in texts.items():
             local_text = text.replace("/run/sipherd-health", f"{directory}/health")

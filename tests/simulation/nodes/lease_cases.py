@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -70,6 +71,9 @@ class Pair:
         node.kill()
         self.wait(0.2)
         node.start()
+
+    def read_outages(self, node: SimulatedNode) -> list[str]:
+        return orjson.loads(node.tables.cluster_status.read())["outages"]
 
     def silence_voters(self) -> None:
         self.network.router_probes, self.network.is_witness_reachable = (), False
@@ -259,9 +263,7 @@ def maintenance(pair: Pair) -> None:
 
 
 def outage_is_reported(pair: Pair) -> None:
-    def read_outages() -> list[str]:
-        return orjson.loads(pair.second.tables.cluster_status.read())["outages"]
-
+    read_outages = partial(pair.read_outages, pair.second)
     pair.command(pair.second, "maintenance", status=True)
     pair.wait(7)
     assert read_outages() == []
@@ -272,6 +274,17 @@ def outage_is_reported(pair: Pair) -> None:
     pair.command(pair.second, "maintenance", status=False)
     pair.expect(pair.second, 1)
     assert read_outages() == []
+
+
+def keepalived_starts_late(pair: Pair) -> None:
+    """A script has a minute to start it once the node is healthy."""
+    pair.keepalived[pair.second].is_running = False
+    pair.first.kill()
+    pair.reboot(pair.second)
+    pair.wait(55)
+    assert pair.read_outages(pair.second) == []
+    pair.wait(7)
+    assert ["restart keepalived" in text for text in pair.read_outages(pair.second)] == [True]
 
 
 def maintenance_of_the_last_node(pair: Pair) -> None:
@@ -305,7 +318,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(power_failure, slow_clusterer, short_pause, last_node_goes_on, all_voters_fail_at_once, last_node_boots),
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
-        *(nothing_responds_but_the_phones, outage_is_reported),
+        *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
     )

@@ -13,7 +13,6 @@ from workers.clusterer.lease.tag_lease import TagLease
 from workers.clusterer.node_report import MAINTENANCE_FAULT
 from workers.runtime.readiness_problems import NodeFault, ProblemKind
 
-_UNSERVED_AFTER_MS: Final = 5_000  # longer than a start, or a failover with Pacemaker
 _GUARANTEE_TEXTS: Final = {
     "witness": "The witness decides if the nodes cannot reach each other.",
     "router": "A node that is cut off does not serve. Two that reach their router, but not each other, both do.",
@@ -63,7 +62,7 @@ def describe_reason(tag_lease: TagLease, now: int) -> str:
 
 def describe_outage(tag_lease: TagLease, now: int) -> str:
     """Return why no node seems to serve a virtual IP, and what to do; "" if one does, or did a moment ago."""
-    if now - tag_lease.served_at < _UNSERVED_AFTER_MS or tag_lease.lease.reason is Reason.HELD_BY_PEER:
+    if now < tag_lease.outage_at or tag_lease.lease.reason is Reason.HELD_BY_PEER:
         return ""
     if tag_lease.lease.reason is Reason.MAINTENANCE:
         remedy = "run `sipherd cluster maintenance off`"

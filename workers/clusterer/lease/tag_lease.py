@@ -29,6 +29,9 @@ from workers.settings.sections import Config
 from workers.system.kernel_addresses import IpAddress
 from workers.system.kernel_routes import is_local_by_route
 
+_OUTAGE_AFTER_MS: Final = 5_000  # longer than a failover with Pacemaker
+# A script that starts a pair may wait for the health status 0 before it starts keepalived or assigns the address.
+_FIRST_OUTAGE_AFTER_MS: Final = 60_000
 _SLOW_PROBE_INTERVAL_MS: Final = 1_000  # of a virtual IP that does not respond, although its holder is in contact
 
 
@@ -63,7 +66,8 @@ class TagLease:
         self.lease = Lease(self.seen, now, tags.get(name).activation_epoch if tags.is_active(name) else 0)
         self.verdict = VerdictTracker(now)
         self.rank = LeaseRank.ELIGIBLE if self.lease.is_active else LeaseRank.DENIED
-        self.served_at = now  # when some node last seemed to serve the address
+        self.outage_at = now + _FIRST_OUTAGE_AFTER_MS  # from when it counts as an outage if no node serves the address
+        self._has_been_served = False
         self._is_served_without_lease = is_local_by_route(self.address)  # it is never assigned, and has no fence
         self._alone_at = NEVER
         self._contested_since = NEVER
@@ -87,11 +91,18 @@ class TagLease:
             self._log.notice("lease acquired", tag=self.name)
             lease.epoch = self.cluster.activate_sharing_tag(self.name, now, wall_ms)
             self._contested_since = NEVER
-        has_holder = lease.find_holder(now) or seen.is_address_responding(now) or seen.is_peer_renewing_key(now)
-        if has_holder or self._is_served_without_lease:
-            self.served_at = now
+        self._postpone_outage(now)
         self.rank = self._find_rank(now)
         return before != (self.cluster.sharing_tags.get(self.name), self.rank)
+
+    def _postpone_outage(self, now: int) -> None:
+        seen = self.seen
+        has_holder = self.lease.find_holder(now) or seen.is_address_responding(now) or seen.is_peer_renewing_key(now)
+        if has_holder or self._is_served_without_lease:
+            self._has_been_served = True
+            self.outage_at = now + _OUTAGE_AFTER_MS
+        elif not self._has_been_served and seen.list_contacts(now) and not self.cluster.anti_entropy.is_synced():
+            self.outage_at = now + _FIRST_OUTAGE_AFTER_MS
 
     def _weigh_evidence(self, now: int) -> None:
         """Note what shows that the phones' traffic comes to this node, other than that traffic itself."""
