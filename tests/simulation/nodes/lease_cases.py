@@ -280,6 +280,7 @@ def keepalived_starts_late(pair: Pair) -> None:
     """A script has a minute to start it once the node is healthy."""
     pair.keepalived[pair.second].is_running = False
     pair.first.kill()
+    pair.wait(1)  # its key at the witness expires
     pair.reboot(pair.second)
     pair.wait(55)
     assert pair.read_outages(pair.second) == []
