@@ -189,7 +189,7 @@ class Machine:
                 "OptionsProbe": open_probe("SIP"),
             },
             sockets: {"_open_socket": lambda *_: SimulatedUdpSocket(self.node)},
-            keeper: {"open_witness": open_witness},
+            keeper: {"WitnessClient": open_witness},
         }
 
 

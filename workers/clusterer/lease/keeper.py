@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
+from proxy.cluster.cluster import Cluster
 from proxy.cluster.lease.connectivity import Reach
 from proxy.cluster.lease.messages import LeaseMessage
 from proxy.cluster.lease.table import State
@@ -15,20 +15,10 @@ from workers.clusterer.lease import targets
 from workers.clusterer.lease.exchange import LeaseExchange
 from workers.clusterer.lease.network_watch import NetworkWatch
 from workers.clusterer.lease.tag_lease import TagLease
+from workers.clusterer.lease.witness import WitnessClient
 from workers.clusterer.topology import ClusterTopology
 from workers.clusterer.traffic import TrafficSensor
 from workers.system.kernel_addresses import IpAddress
-
-if TYPE_CHECKING:
-    from proxy.cluster.cluster import Cluster
-    from workers.clusterer.lease.witness import WitnessClient
-
-
-def open_witness(url: str, node: int) -> WitnessClient:
-    """Return a client for the witness. Its library is optional, and slow to import."""
-    from workers.clusterer.lease.witness import WitnessClient
-
-    return WitnessClient(url, node)
 
 
 class LeaseKeeper:
@@ -161,7 +151,7 @@ class LeaseKeeper:
             if self.witness is not None:
                 self.witness.close()
             self._witness_url = url
-            self.witness = open_witness(url, self._context.config.node.id) if url else None
+            self.witness = WitnessClient(url, self._context.config.node.id) if url else None
         if self.witness is None:
             return
         for each in self.leases.values():

@@ -1,6 +1,7 @@
 """The witness: a Redis or Valkey server in which each lease has a key that expires.
 
-A thread talks to it, because the clusterer must not block.
+A thread talks to it, because the clusterer must not block. That thread also imports the library, which is optional and
+can take seconds on a busy machine.
 """
 
 from __future__ import annotations
@@ -13,10 +14,7 @@ from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-import redis
-
 from proxy.cluster.lease.voters import WITNESS_KEY_TTL_MS, WitnessRequest, WitnessResponse
-from workers.runtime.redis_client import open_redis_client
 from workers.system.clocks import monotonic_ms
 from workers.system.kernel_addresses import IpAddress
 
@@ -64,6 +62,11 @@ class WitnessClient:
         self._has_requests.set()
 
     def _run(self) -> None:
+        try:
+            import redis
+        except ImportError:
+            self.error = "the Python package redis is not installed"
+            return
         while self._has_requests.wait() and not self._is_closed.is_set():
             self._has_requests.clear()
             try:
@@ -78,6 +81,8 @@ class WitnessClient:
         self._disconnect()
 
     def _ask(self, key: str) -> WitnessResponse:
+        import redis
+
         try:
             return self._run_script(key, self._redirections.get(key, self._url))
         except redis.ResponseError as error:
@@ -87,6 +92,8 @@ class WitnessClient:
         return self._run_script(key, self._redirections[key])
 
     def _run_script(self, key: str, url: str) -> WitnessResponse:
+        from workers.runtime.redis_client import open_redis_client
+
         if url not in self._clients:
             self._clients[url] = open_redis_client(url, _TIMEOUT_S, _TIMEOUT_S)
         sent_at = monotonic_ms()
