@@ -101,6 +101,24 @@ def short_pause(pair: Pair) -> None:
     pair.expect_no_change(3)
 
 
+def machine_pauses(pair: Pair) -> None:
+    """When it resumes, neither its old VRRP priority nor its release of the tag disturbs the new holder."""
+    pair.wait(3)  # after its start alone, the holder has a raised priority
+    pair.first.paused_until = pair.network.scheduler.now + 2
+    pair.network.set_links(pair.first, 0, 0)
+    pair.expect(pair.second, 1.25)
+    state = pair.second.tables.cluster_state
+    epoch = state.version_of_sharing_tag(b"vip")
+    pair.wait(pair.first.paused_until - pair.network.scheduler.now)
+    pair.network.set_links(pair.first, 1, 1)
+    pair.network.is_link_up = False  # VRRP is back before the TCP connections are
+    pair.wait(0.3)
+    pair.network.is_link_up = True
+    pair.wait(3)
+    pair.expect(pair.second)
+    assert state.version_of_sharing_tag(b"vip") == epoch, "the tag was activated again"
+
+
 def last_node_goes_on(pair: Pair) -> None:
     """The peer dies, the other voters fall silent, and then the node pauses and its clusterer is restarted."""
     pair.second.kill()
@@ -319,7 +337,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(power_failure, slow_clusterer, short_pause, last_node_goes_on, all_voters_fail_at_once, last_node_boots),
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
-        *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late),
+        *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late, machine_pauses),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
     )

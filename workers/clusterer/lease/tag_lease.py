@@ -85,7 +85,7 @@ class TagLease:
         was_held = lease.is_held
         self._weigh_evidence(now)
         for transition in lease.update(now):
-            self._on_transition(transition, now, wall_ms)
+            self._on_transition(transition, now)
         is_tag_active = self.cluster.sharing_tags.is_active(self.name)
         if lease.is_held and not is_tag_active and not (was_held and self._awaits_rival_claim(now)):
             self._log.notice("lease acquired", tag=self.name)
@@ -116,13 +116,14 @@ class TagLease:
     def _has_traffic(self, now: int) -> bool:
         return self.verdict.has_fresh_evidence(now) and not self.seen.connectivity.is_lost
 
-    def _on_transition(self, transition: Transition, now: int, wall_ms: int) -> None:
+    def _on_transition(self, transition: Transition, now: int) -> None:
         self._log.info("lease state changed", tag=self.name, state=transition.target, reason=transition.condition)
         if transition.target is State.TRYING:
             self._log.warning("trying the virtual IP", tag=self.name, reason="no node seems to serve it")
         elif transition.target is State.STANDBY and self.cluster.sharing_tags.is_active(self.name):
             self._log.warning("lease lost", tag=self.name, reason=transition.condition)
-            self.cluster.deactivate_sharing_tag(self.name, now, wall_ms)
+            # The lowest new epoch, so that it cannot undo a takeover of which this node has yet to learn.
+            self.cluster.deactivate_sharing_tag(self.name, now, 0)
 
     def _find_rank(self, now: int) -> LeaseRank:
         """Return this node's standing in keepalived's election.
