@@ -17,9 +17,15 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from proxy.errors import ConfigError, SipherdError
-from workers.cluster_admin.file_sets import list_shared_files, list_used_files
+from workers.cluster_admin.file_sets import (
+    compute_file_digests,
+    list_external_files,
+    list_secret_files,
+    list_shared_files,
+    list_used_files,
+)
 from workers.cluster_admin.messages import HEARTBEAT_INTERVAL_S, PROTOCOL, NodeDescription, Request, Response
-from workers.cluster_admin.node_files import NodeFiles
+from workers.cluster_admin.node_files import InstallRejected, NodeFiles
 from workers.cluster_admin.staged_check import check_files
 from workers.cluster_admin.switchover import call_server, wait_for
 from workers.cluster_admin.versions import list_digests
@@ -80,7 +86,9 @@ class LocalServer:
         outcome = reload_server(self._runtime_dir)
         if outcome.refused:
             return Response(errors=list(outcome.refused), is_rejected=True)
-        return self._report(f"reloaded, changed: {outcome.changed.replace(',', ', ')}")
+        response = self._report("reloaded")
+        response.changes = [] if outcome.changed == "nothing" else outcome.changed.split(",")
+        return response
 
     def restart(self) -> Response:
         """Restart systemd's unit, and wait until it serves."""
@@ -139,6 +147,8 @@ class NodeAgent:
             response = self._handlers[request.step](request)
         except ConfigError as error:
             return Response(errors=list(error.errors))
+        except InstallRejected as error:
+            return Response(errors=[str(error)], is_rejected=True)
         except subprocess.TimeoutExpired as error:
             return Response(errors=[f"the {request.step} has not finished within {error.timeout:.0f} s"])
         except (SipherdError, OSError) as error:
@@ -156,14 +166,21 @@ class NodeAgent:
         state = self._files.state
         shared = []
         used_files = []
+        secret_names = []
+        external_names = []
         with suppress(SipherdError):  # the configuration may be half edited
             config = load_config(self._config, NeededSecrets.NONE)
             shared = list_shared_files(config)
             used_files = list_used_files(config)
+            secret_names = list_secret_files(config)
+            external_names = list_external_files(config, used_files, shared)
         snapshot = self._files.take_snapshot({*request.names, *shared}.union(*(each.files for each in state.log)))
         description = NodeDescription(
             files=snapshot.files,
             shared=shared,
+            secret_names=secret_names,
+            external_names=external_names,
+            external_digests=compute_file_digests({*external_names, *request.external_names}),
             foreign_links=snapshot.foreign_links,
             log=state.log,
             is_unfinished=state.is_unfinished,
@@ -192,6 +209,8 @@ class NodeAgent:
         else:
             with _deferring_signals(), self._files.lend(request.change.before, request.change.after, request.contents):
                 response = load()
+        if response.summary and (changes := [*response.changes, *request.names]):
+            response.summary += f", changed: {', '.join(changes)}"
         self._files.state.reloaded_at = 0 if response.errors or request.change else began_at
         self._files.save_state()
         log = self._files.state.log

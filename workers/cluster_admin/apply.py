@@ -76,6 +76,15 @@ class Node:
         """The names of the files that the run writes or removes."""
         return list_changed(self.change.before, self.change.after)
 
+    def describe_work(self, is_complete: bool) -> dict[str, Any]:
+        """Return the node's entry for `--json`: all planned work, or else what a failed run has left of it."""
+        has_loaded = (is_complete or self.may_have_loaded) and (self.state.is_running or self.action == "restart")
+        return {
+            "node": self.number,
+            "files": self.changed_files if is_complete or self.may_have_installed else [],
+            "action": self.action if has_loaded else None,
+        }
+
     @property
     def has_version(self) -> bool:
         """True if the node had the new version and its files before the run."""
@@ -107,21 +116,19 @@ class ApplyRun:
         self._warn = report.warn
         self._operator = find_operator_name()
         self._contents: Contents = {}
+        self._ignore_patterns: list[str] = []
 
     def run(self, rules: SharingRules) -> None:
         """Put this node's files, or an earlier version, into effect everywhere. Raise SipherdError on failure."""
         try:
             self._lock_nodes()
             self._plan(rules)
-            self._show_differences(rules)
+            self._show_differences()
             self._check_nodes()
         except SipherdError as error:
             raise SipherdError(f"{str(error).removesuffix('.')}.\nNothing has changed") from None
-        self._result["changed"] = any(node.action or not node.has_version for node in self._nodes)
-        self._result["nodes"] = [
-            {"node": node.number, "files": node.changed_files, "action": node.action} for node in self._nodes
-        ]
         if self._options.dry_run:
+            self._record_success()
             self._say("All checks have passed. Nothing has changed.")
             return
         try:
@@ -131,7 +138,16 @@ class ApplyRun:
                 self._update(node)
         except SipherdError as error:
             raise SipherdError(f"{str(error).removesuffix('.')}.\n{self._restore()}") from None
+        finally:
+            self._result["nodes"] = [node.describe_work(is_complete=False) for node in self._nodes]
+            self._result["changed"] = any(node.may_have_installed or node.may_have_loaded for node in self._nodes)
+        self._record_success()
         self._finish()
+
+    def _record_success(self) -> None:
+        self._result["version"] = self._own.change.log[-1].number
+        self._result["nodes"] = [node.describe_work(is_complete=True) for node in self._nodes]
+        self._result["changed"] = any(node.action or not node.has_version for node in self._nodes)
 
     def _step(self, node: Node, step: Step, **fields: Any) -> Response:
         response = node.agent.run_step(Request(step=step, operator=self._operator, origin=self._own.number, **fields))
@@ -183,12 +199,14 @@ class ApplyRun:
 
     def _describe_nodes(self) -> None:
         """Read on every node all files that any node has, or had in a version."""
-        wanted: set[str] = set()
-        asked: dict[int, set[str]] = {}
-        while node := next((each for each in self._nodes if asked.get(each.number) != wanted), None):
-            node.state = self._step(node, "describe", names=sorted(wanted)).description
-            wanted = wanted.union(node.state.files, *(version.files for version in node.state.log))
-            asked[node.number] = wanted
+        names: set[str] = set()
+        external: set[str] = set()
+        asked: dict[int, tuple[set[str], set[str]]] = {}
+        while node := next((each for each in self._nodes if asked.get(each.number) != (names, external)), None):
+            node.state = self._step(node, "describe", names=sorted(names), external_names=sorted(external)).description
+            names = names.union(node.state.files, *(version.files for version in node.state.log))
+            external = external.union(node.state.external_names)
+            asked[node.number] = (names, external)
 
     def _plan(self, rules: SharingRules) -> None:
         def new_version(log: list[Version], files: FileSet) -> Version:
@@ -203,9 +221,11 @@ class ApplyRun:
             node.change = changes[node.number]
             # Fetch now what the node will need, because the node that has it may fail later.
             self._fetch_for(node, (version.files for version in node.change.log))
-        self._result["version"] = self._own.change.log[-1].number
+        self._ignore_patterns = planner.ignore_patterns
+        for warning in planner.warnings:
+            self._warn(warning)
 
-    def _show_differences(self, rules: SharingRules) -> None:
+    def _show_differences(self) -> None:
         writer = DifferenceWriter(self.read, self._options.config.name, self._options.show_policy)
         numbers_by_difference: dict[tuple[str, ...], list[str]] = {}
         for node in self._nodes:
@@ -219,7 +239,7 @@ class ApplyRun:
             self._say("\n".join([f"Since version {last[0].number}:", *(f"  {line}" for line in lines)]))
         for node in self._nodes:
             others = set(node.state.shared) - node.change.before.keys() - node.change.after.keys()
-            if names := sorted(name for name in others if not is_ignored(name, rules.ignore_patterns)):
+            if names := sorted(name for name in others if not is_ignored(name, self._ignore_patterns)):
                 self._warn(f"node {node.number} keeps what is not in this version: {', '.join(names)}")
 
     def _check_nodes(self) -> None:
@@ -249,9 +269,13 @@ class ApplyRun:
 
     def _install(self, node: Node) -> None:
         if not node.has_version:
-            node.may_have_installed = True
             contents = self._fetch_for(node, (version.files for version in node.change.log))
-            self._step(node, "install", change=node.change, contents=contents)
+            node.may_have_installed = True
+            try:
+                self._step(node, "install", change=node.change, contents=contents)
+            except StepFailed as error:
+                node.may_have_installed = not error.response.is_rejected
+                raise
 
     def _update(self, node: Node) -> None:
         if node.action == "restart":
@@ -261,8 +285,11 @@ class ApplyRun:
         if node.action is None:
             return
         node.may_have_loaded = True
+        # The server reports changed settings and a changed policy, but not certificates and other files.
+        changed = list_changed(self._find_running_files(node) or node.change.before, node.change.after)
+        names = [name for name in changed if name != self._options.config.name and not name.endswith(".py")]
         try:
-            self._step(node, node.action)
+            self._step(node, node.action, names=names)
         except StepFailed as error:
             node.may_have_loaded = not error.response.is_rejected
             raise
@@ -283,61 +310,88 @@ class ApplyRun:
                     self._warn(error.reasons.removesuffix("."))
         version = self._own.change.log[-1]
         name = f"version {version.number}" + (f" (as version {version.restores})" if version.restores else "")
-        nodes = "The other nodes" if self._result["skipped"] else "All nodes"
+        self._report_renumbering()
+        numbers = " and ".join(str(node.number) for node in self._nodes)
+        nodes, verb = (f"Nodes {numbers}", "have") if len(self._nodes) > 1 else (f"Node {numbers}", "has")
+        if not self._result["skipped"]:
+            nodes = "All nodes"
         if self._result["changed"]:
-            self._say(f"{nodes} have {name}.")
+            self._say(f"{nodes} {verb} {name}.")
         else:
-            self._say(f"{nodes} already have {name}. Nothing has changed.")
+            self._say(f"{nodes} already {verb} {name}. Nothing has changed.")
         for number in self._result["skipped"]:
             self._say(f"Node {number} keeps its files. When it is back, run `sipherd cluster apply` here.")
+
+    def _report_renumbering(self) -> None:
+        numbers = {version.id: version.number for version in self._own.change.log}
+        for node in self._nodes:
+            for version in node.state.log:
+                if (number := numbers.get(version.id, version.number)) != version.number:
+                    self._say(f"Version {version.number} of node {node.number} is now version {number}.")
 
     # -- after a failure ---------------------------------------------------------------------------
 
     def _restore(self) -> str:
-        """Return all changed nodes to their former state, and say whether that has worked."""
-        if not any(node.may_have_installed for node in self._nodes):
-            self._result["changed"] = any(node.may_have_loaded for node in self._nodes)
-            return "No file has changed. Correct the cause, and run the command again"
-        failures = []
+        """Return all changed nodes to their former state, and say how far that has worked."""
+        lines = []
+        is_restored = True
         # The node that has failed comes first, because it must serve again before another one leaves the service.
         for node in sorted(self._nodes, key=lambda node: (node.state.is_active, node is self._own), reverse=True):
             try:
-                self._restore_node(node)
+                self._restore_files(node)
+                if node.may_have_loaded and node.action and (node.state.is_running or node.action == "restart"):
+                    lines.append(self._restore_server(node, node.action))
             except SipherdError as error:
-                failures.append(f"{str(error).removesuffix('.')}.")
-        if failures:
-            return "\n".join([*failures, "Not every node is restored. Correct the cause, and run the command again"])
-        self._result["changed"] = False
-        return "All nodes run the previous version, and have their files as they were"
+                lines.append(f"{str(error).removesuffix('.')}.")
+                is_restored = False
+        if not is_restored:
+            lines.append("Not every node is restored")
+        elif lines:
+            lines.append("All nodes have their files as they were")
+        else:
+            lines.append("Nothing has changed")
+        return "\n".join(lines) + ". Correct the cause, and run the command again"
 
-    def _restore_node(self, node: Node) -> None:
-        change = node.change
+    def _restore_files(self, node: Node) -> None:
         if node.may_have_installed:
             back = Change(
-                before=change.after,
-                after=change.before,
+                before=node.change.after,
+                after=node.change.before,
                 log=node.state.log,
                 foreign_links=node.state.foreign_links,
                 is_unfinished=node.state.is_unfinished,
             )
             self._step(node, "install", change=back)
-        if not node.may_have_loaded or node.action is None:
-            return
-        if node.action == "restart":
-            self._vacate(node)
-        if node.changed_files:
-            self._step(node, node.action)
-            return
-        # Its files were the new ones from the start. They stay, but its server gets those of the previous version.
-        previous = self._find_previous_files(node)
-        if previous is None:
-            raise SipherdError(f"node {node.number} runs the new files, because it has no previous version")
-        lent = Change(before=change.before, after=previous, log=[])
-        self._step(node, node.action, change=lent, contents=self._fetch_for(node, [previous]))
+            node.may_have_installed = False
 
-    def _find_previous_files(self, node: Node) -> FileSet | None:
+    def _restore_server(self, node: Node, action: Step) -> str:
+        """Have a node's server load its former files, without unapplied edits. Return a line on what it runs."""
+        previous = self._find_running_files(node)
+        if previous is None and not node.changed_files:
+            raise SipherdError(f"node {node.number} runs the new files, because it has no previous version")
+        if action == "restart":
+            self._vacate(node)
+        if previous is None or previous == node.change.before:
+            self._step(node, action)
+            return f"Node {node.number} runs the files that it had before."
+        lent = Change(before=node.change.before, after=previous, log=[])
+        self._step(node, action, change=lent, contents=self._fetch_for(node, [previous]))
+        edited = ", ".join(list_changed(previous, node.change.before))
+        return f"Node {node.number} runs the previous version, without its edit of {edited}."
+
+    def _find_running_files(self, node: Node) -> FileSet | None:
+        """Return the files that a node's server is known to have loaded, or else its last version; None without one."""
+        if node.state.is_up_to_date:
+            return node.change.before
         log = node.state.log or node.change.log[:-1]
-        return log[-1].files if log else None
+        if not log:
+            return None
+        untouched = node.state.files.keys() - node.change.before.keys()
+        return {
+            name: entry
+            for name, entry in log[-1].files.items()
+            if name not in untouched and not is_ignored(name, self._ignore_patterns)
+        }
 
 
 def apply_to_cluster(options: ApplyOptions, report: Report) -> None:

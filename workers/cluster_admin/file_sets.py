@@ -23,11 +23,18 @@ from workers.cluster_setup.host_files import NODE_ID_FILE
 from workers.settings.secret_values import FILE_PREFIX
 from workers.settings.sections import Config
 from workers.settings.text_files import read_text
-from workers.settings.toml_file import parse_config_toml, read_config_text
+from workers.settings.toml_file import iter_strings, parse_config_toml, read_config_text
 
 IGNORE_FILE: Final = ".applyignore"
 MAX_TOTAL_BYTES: Final = 64 << 20
-_LEFTOVER_NAME: Final = re.compile(r".*(\.old|\.restoring|\.sw[a-p]|\.dpkg-\w+|~)|#.*#|\.#.*")
+_LEFTOVER_NAME: Final = re.compile(
+    r"""
+    .*\.(old|bak|backup|save(\.\d+)?|sw[a-p]|kate-swp) | .*~ | \#.*\# | \.\#.*  # editors
+    | .*\.(orig|rej) | .*_(BACKUP|BASE|LOCAL|REMOTE)_\d+(\.\w+)?  # patch and git mergetool
+    | .*\.(dpkg-\w+|ucf-\w+|rpm(new|save|orig)|restoring)  # package managers, and sipherd itself
+    """,
+    re.VERBOSE,
+)
 
 
 @dataclass
@@ -42,9 +49,14 @@ class Snapshot:
 def read_ignore_patterns(directory: Path) -> list[str]:
     """Return the patterns of the files that each node keeps for itself."""
     with suppress(FileNotFoundError):
-        lines = (line.strip().rstrip("/") for line in read_text(directory / IGNORE_FILE).splitlines())
-        return [line for line in lines if line and not line.startswith("#")]
+        return parse_ignore_patterns(read_text(directory / IGNORE_FILE))
     return []
+
+
+def parse_ignore_patterns(text: str) -> list[str]:
+    """Return the patterns in the text of an ignore file."""
+    lines = (line.strip().rstrip("/") for line in text.splitlines())
+    return [line for line in lines if line and not line.startswith("#")]
 
 
 def is_ignored(name: str, patterns: Iterable[str]) -> bool:
@@ -67,34 +79,77 @@ def _read_id_setting(config: Config) -> object:
     return parse_config_toml(config.path, read_config_text(config.path)).get("node", {}).get("id")
 
 
+def _list_strings(config: Config) -> list[str]:
+    return list(iter_strings(parse_config_toml(config.path, read_config_text(config.path))))
+
+
+def _resolve_setting(config: Config, text: str) -> Path:
+    return Path(os.path.normpath(config.path.parent / text.removeprefix(FILE_PREFIX)))
+
+
+def _name_file(config: Config, path: Path) -> str:
+    return str(path.relative_to(config.path.parent) if path.is_relative_to(config.path.parent) else path)
+
+
+def list_secret_files(config: Config) -> list[str]:
+    """Return the names of the files that the configuration reads with `file:`."""
+    paths = (_resolve_setting(config, text) for text in _list_strings(config) if text.startswith(FILE_PREFIX))
+    return sorted({_name_file(config, path) for path in paths})
+
+
 def list_used_files(config: Config) -> list[Path]:
     """Return the configuration, the files that it names, and those next to it and to the policy."""
     versions = find_version_directory(config.node.runtime_dir)
+    named = {_resolve_setting(config, text) for text in _list_strings(config)}
     return [
         path
         for path in (*find_config_files(config, (), DirectoryScan(config)).values(), config.path)
         if not path.is_relative_to(versions)
-        if not _LEFTOVER_NAME.fullmatch(path.name) and not is_sqlite_database(path)
+        if path in named or not _LEFTOVER_NAME.fullmatch(path.name)
+        if not is_sqlite_database(path)
     ]
+
+
+def _list_own_files(config: Config) -> set[Path]:
+    """Return the files that must differ between the nodes."""
+    own_files = {config.path.parent / NODE_ID_FILE, _resolve_setting(config, str(_read_id_setting(config)))}
+    if config.cluster.key_file and not config.cluster.shared_key:
+        own_files.add(config.cluster.key_file)
+    return own_files
+
+
+def list_external_files(config: Config, used_files: Iterable[Path], shared: list[str]) -> list[str]:
+    """Return those of `used_files` that should be the same on all nodes, but are not copied."""
+    paths = set(used_files) - _list_own_files(config)
+    names = (str(path) for path in paths if not path.is_relative_to(config.path.parent))
+    patterns = read_ignore_patterns(config.path.parent)
+    return sorted(name for name in names if name not in shared and not is_ignored(name, patterns))
+
+
+def compute_file_digests(names: Iterable[str]) -> dict[str, str]:
+    """Return the digest of each readable file. White space around its content does not count, as for `file:`."""
+    digests = {}
+    for path in map(Path, names):
+        with suppress(OSError):
+            if path.is_file() and path.stat().st_size <= MAX_TOTAL_BYTES:
+                digests[str(path)] = compute_digest(path.read_bytes().strip())
+    return digests
 
 
 def list_shared_files(config: Config) -> list[str]:
     """Return the names of the configuration, the policy, the certificates and the other files next to them."""
     directory = config.path.parent
-    own_files = {directory / NODE_ID_FILE, directory / str(_read_id_setting(config)).removeprefix(FILE_PREFIX)}
-    if config.cluster.key_file and not config.cluster.shared_key:
-        own_files.add(config.cluster.key_file)
     certificates = {config.tls.certificate, config.tls.key, config.control.certificate, config.control.key}
     certificates.update(path for pair in config.tls.more for path in (pair.certificate, pair.key))
     roots = [directory, *([config.routing.script.parent] if "script" in config.routing.model_fields_set else [])]
     paths: set[Path] = set()
-    for path in set(list_used_files(config)) - own_files:
+    for path in set(list_used_files(config)) - _list_own_files(config):
         if root := next((root for root in roots if path.is_relative_to(root)), None):
             paths.update(_list_components(root, path))
         elif path in certificates:
             paths.add(path)
     patterns = read_ignore_patterns(directory)
-    names = (str(path.relative_to(directory) if path.is_relative_to(directory) else path) for path in paths)
+    names = (_name_file(config, path) for path in paths)
     return sorted(name for name in names if not is_ignored(name, patterns))
 
 

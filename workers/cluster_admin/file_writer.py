@@ -5,7 +5,8 @@ from __future__ import annotations
 import grp
 import os
 import pwd
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from workers.cluster_admin.versions import FileEntry
@@ -27,8 +28,7 @@ def write_entry(path: Path, entry: FileEntry, content: bytes, foreign_link: str 
         return
     if path.is_dir() and not path.is_symlink():
         path.rmdir()
-    staged = create_staging_file(path)
-    try:
+    with staging_file(path) as staged:
         if entry.kind == "link" or (foreign_link and _has_content(path.parent / foreign_link, content)):
             staged.unlink()
             staged.symlink_to(entry.target or foreign_link)
@@ -38,6 +38,17 @@ def write_entry(path: Path, entry: FileEntry, content: bytes, foreign_link: str 
             staged.write_bytes(content)
             set_permissions(staged, entry)
             install_durably(staged, path)
+
+
+@contextmanager
+def staging_file(path: Path) -> Iterator[Path]:
+    """Yield a private file from which to install `path`, and leave none behind. An OSError always names a file."""
+    staged = create_staging_file(path)
+    try:
+        yield staged
+    except OSError as error:
+        error.filename = error.filename or str(path)
+        raise
     finally:
         staged.unlink(missing_ok=True)
 

@@ -34,7 +34,9 @@ def list_versions(path: Path) -> dict[str, Any]:
     files.state = files.read_state()
     log = files.state.log
     rows = []
-    for earlier, version in zip([None, *log], log, strict=False):
+    by_id = {version.id: version for version in log}
+    for preceding, version in zip([None, *log], log, strict=False):
+        earlier = by_id.get(version.previous, preceding)  # they differ if nodes have applied versions separately
         names = list_changed(earlier.files, version.files) if earlier else ["all"]
         if len(names) > _MAX_LISTED_FILES:
             names[_MAX_LISTED_FILES:] = [f"and {len(names) - _MAX_LISTED_FILES} more"]

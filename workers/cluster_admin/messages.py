@@ -28,7 +28,8 @@ class Request(_Message):
     step: Step
     operator: str = ""
     origin: int = 0  # the node on which the command runs
-    names: list[str] = []  # for "describe": further files to read; for "fetch": digests
+    names: list[str] = []  # for "describe": further files to read; for "fetch": digests; for "reload": changed files
+    external_names: list[str] = []  # for "describe": further files for `external_digests`
     change: Change | None = None  # for "reload" and "restart": the files `after` are in place only meanwhile
     contents: Contents = {}  # those that the node lacks
 
@@ -38,6 +39,9 @@ class NodeDescription(_Message):
 
     files: FileSet = {}  # those that are shared, requested, or in a version
     shared: list[str] = []  # the names of those that its configuration selects
+    secret_names: list[str] = []  # the files that its configuration reads with `file:`
+    external_names: list[str] = []  # the files that its configuration names, but that are not copied
+    external_digests: dict[str, str] = {}  # of those, and of the requested ones
     foreign_links: dict[str, str] = {}
     log: list[Version] = []
     is_unfinished: bool = False
@@ -55,10 +59,11 @@ class Response(_Message):
     advice: str = ""  # what to do about the errors
     is_unreachable: bool = False  # the node may be down, so `--skip-unreachable` applies
     is_denied: bool = False  # the agent does not run as root
-    is_rejected: bool = False  # the server has rejected a reload, and so runs what it ran before
+    is_rejected: bool = False  # the failed reload or installation has changed nothing
     description: NodeDescription = NodeDescription()
     contents: Contents = {}
     restart_settings: list[str] = []  # those that differ from the running server's, and need a restart
     can_restart: bool = False
     warnings: list[str] = []
     summary: str = ""
+    changes: list[str] = []  # the settings that a reload has changed, and "policy"

@@ -21,7 +21,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from proxy.errors import SipherdError
 from workers.backup.directory_scan import STAGING_PREFIX
 from workers.cluster_admin.file_sets import Snapshot, take_snapshot
-from workers.cluster_admin.file_writer import create_parents, remove_entry, write_entry
+from workers.cluster_admin.file_writer import create_parents, remove_entry, staging_file, write_entry
 from workers.cluster_admin.versions import (
     MAX_VERSIONS,
     Contents,
@@ -34,10 +34,14 @@ from workers.cluster_admin.versions import (
     list_digests,
 )
 from workers.cluster_setup.host_files import find_server_owner
-from workers.system.durable_files import create_staging_file, install_durably, sync_new_entry
+from workers.system.durable_files import install_durably, sync_new_entry
 
 _LEGACY_UNDO_FILE: Final = f"{STAGING_PREFIX}apply.json"  # version 1.2 kept it next to the configuration
 _MAX_REPLACED_SETS: Final = 100
+
+
+class InstallRejected(SipherdError):
+    """An installation has failed before it has changed a shared file or the list of versions."""
 
 
 class Change(BaseModel):
@@ -184,8 +188,19 @@ class NodeFiles:
     def install(self, change: Change, contents: Contents) -> None:
         """Write the files and the versions of a change. Repeating it does no harm.
 
-        Raise SipherdError, before anything is written, if a file is neither as before nor as after the change.
+        Raise InstallRejected if a file is neither as before nor as after the change, or if the change cannot be stored.
         """
+        try:
+            present = self._write_journal(change, contents)
+        except (SipherdError, OSError) as error:
+            self.state = self.read_state()
+            if self.state.journal is not None:  # the next lock will complete it
+                raise
+            raise InstallRejected(str(error)) from error
+        self._complete(present, change)
+
+    def _write_journal(self, change: Change, contents: Contents) -> FileSet:
+        """Store all that is needed to complete a change, and return the present files."""
         present = self.take_snapshot(change.before | change.after).files
         if edited := _list_edited(present, change):
             raise SipherdError(f"{', '.join(edited)} changed while this command was running")
@@ -194,7 +209,7 @@ class NodeFiles:
         self._keep_unversioned(present, change)
         self.state.journal = change
         self.save_state()
-        self._complete(present, change)
+        return present
 
     @contextmanager
     def lend(self, present: FileSet, lent: FileSet, contents: Contents) -> Iterator[None]:
@@ -204,6 +219,7 @@ class NodeFiles:
             raise SipherdError(f"{', '.join(edited)} changed while this command was running")
         self._store_contents(list_digests([present, lent]), contents)
         way_back = Change(before=lent, after=present, log=self.state.log, foreign_links=snapshot.foreign_links)
+        way_back.is_unfinished = self.state.is_unfinished
         self.state.journal = way_back
         self.save_state()
         try:
@@ -319,6 +335,6 @@ def _list_edited(present: FileSet, change: Change) -> list[str]:
 
 
 def _write_private_file(path: Path, content: bytes) -> None:
-    staged = create_staging_file(path)
-    staged.write_bytes(content)
-    install_durably(staged, path)
+    with staging_file(path) as staged:
+        staged.write_bytes(content)
+        install_durably(staged, path)

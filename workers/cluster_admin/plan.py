@@ -13,12 +13,14 @@ from pathlib import Path
 from typing import Protocol
 
 from proxy.errors import SipherdError
+from workers.cluster_admin.accidents import find_reverted_version, list_exposed_files
 from workers.cluster_admin.differences import DifferenceWriter
-from workers.cluster_admin.file_sets import IGNORE_FILE, is_ignored
+from workers.cluster_admin.file_sets import IGNORE_FILE, is_ignored, parse_ignore_patterns
 from workers.cluster_admin.merging import list_lost_changes, merge_files, merge_lines
 from workers.cluster_admin.messages import NodeDescription
 from workers.cluster_admin.node_files import Change
-from workers.cluster_admin.versions import MAX_VERSIONS, FileSet, Version, list_changed
+from workers.cluster_admin.versions import MAX_VERSIONS, FileSet, Version, join_branches, list_changed
+from workers.settings.text_files import decode_text_file
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,8 @@ class Planner:
         contents: ContentSource,
         new_version: Callable[[list[Version], FileSet], Version],
     ) -> None:
+        self.warnings: list[str] = []
+        self.ignore_patterns = list(rules.ignore_patterns)
         self._options = options
         self._rules = rules
         self._nodes = nodes
@@ -85,20 +89,26 @@ class Planner:
 
     def plan(self, has_skipped_nodes: bool) -> dict[int, Change]:
         """Return the change for each node. Raise SipherdError with all reasons why the command must not go on."""
+        if self._options.merge:
+            self._merge_ignore_patterns()
         own_files = self._read_shared_files(self._own)
-        if self._options.undo or self._options.to_version is not None:
+        is_return = self._options.undo or self._options.to_version is not None
+        if is_return:
             log, objections = self._plan_return(own_files, has_skipped_nodes)
         else:
             log, objections = self._plan_update(own_files)
         changes = {number: self._build_change(node, log[-MAX_VERSIONS:]) for number, node in self._nodes.items()}
         for number, change in changes.items():
             objections += self._find_hazards(number, change)
+            if names := list_exposed_files(change.before, change.after):
+                self.warnings.append(f"all users of node {number} get access to {', '.join(names)}")
+        objections += self._compare_external_files(may_object=not is_return and not self._options.force)
         if objections and not self._options.force:
             raise SipherdError("\n".join(objections))
         return changes
 
     def _select_shared(self, files: FileSet) -> FileSet:
-        return {name: entry for name, entry in files.items() if not is_ignored(name, self._rules.ignore_patterns)}
+        return {name: entry for name, entry in files.items() if not is_ignored(name, self.ignore_patterns)}
 
     def _read_shared_files(self, node: NodeDescription) -> FileSet:
         names = set(node.shared or node.files)  # an invalid configuration selects none
@@ -121,18 +131,23 @@ class Planner:
 
     # -- this node's files become the new version --------------------------------------------------
 
-    def _plan_update(self, files: FileSet) -> tuple[list[Version], list[str]]:
+    def _plan_update(self, own_files: FileSet) -> tuple[list[Version], list[str]]:
         objections = []
+        files = own_files
         if self._options.merge:
-            files = self._merge_peers(files)
+            files = self._merge_peers(own_files)
         else:
             for number, peer in self._peers.items():
                 objections += self._object_to_lost_changes(number, peer, files)
+        for number in self._nodes if self._options.merge else [self._own_id]:
+            objections += self._object_to_reversals(number)
+        objections += self._object_to_exposed_secrets(files)
         log, has_diverged = self._join_logs()
         if not log and (other := next((x for x in self._peers.values() if self._read_shared_files(x) != files), None)):
             log = [self._new_version([], self._read_present_files(other, {}, files))]  # for `--undo`
         if has_diverged or not log or self._select_shared(log[-1].files) != files:
             version = self._new_version(log, files)
+            version.merged_files = list_changed(own_files, files)
             log = [*log, version.model_copy(update={"previous": ""}) if has_diverged else version]
         return log, objections
 
@@ -150,8 +165,7 @@ class Planner:
             if not common_count and _has_same_contents(peer.log[-1].files, log[-1].files):
                 continue  # each node has stored its own first version
             has_diverged = True
-            for version in peer.log[common_count:]:
-                log = [*log, version.model_copy(update={"number": _last_number(log) + 1})]
+            log = join_branches(log, peer.log[common_count:])
         return log, has_diverged
 
     def _find_base(self, log: list[Version], peer: NodeDescription) -> tuple[FileSet, Version | None]:
@@ -193,6 +207,47 @@ class Planner:
         lines = next(filter(None, (self._describe(files, theirs, lost) for files in (base, *missed))))
         return [reason, *lines, advice]
 
+    def _object_to_reversals(self, number: int) -> Iterable[str]:
+        """Yield an objection for each edit on a node that takes back another node's or administrator's version."""
+        node = self._nodes[number]
+        if not node.log:
+            return
+        operator = self._new_version([], {}).operator
+
+        def is_own(version: Version) -> bool:
+            return version.node == number and (node is not self._own or version.operator == operator)
+
+        last = self._read_last_files(node)
+        files = self._read_shared_files(node)
+        missed = [x.log[-1].files for x in self._nodes.values() if x.log and not _contains(node.log, x.log[-1])]
+        for name in list_changed(last, files):
+            if name not in files and (name in node.files or os.path.isabs(name)):
+                continue  # it is no longer shared, but stays
+            if any(each.get(name) == files.get(name) for each in missed):
+                continue  # another node has applied the same
+            if version := find_reverted_version(node.log, name, files.get(name), is_own, self._merge_contents):
+                yield (
+                    f"{name} on node {number} would take back version {version.number}, "
+                    f"which {version.operator} has applied on node {version.node}:"
+                )
+                yield from self._describe(last, files, [name])
+                yield "If that is an accident, as after `git stash`, put the change back into the file."
+                yield "To take it back, use --undo or --to-version, or add --force."
+
+    def _object_to_exposed_secrets(self, new: FileSet) -> Iterable[str]:
+        """Yield an objection for each file with secrets that no node's last version has opened to all users."""
+        last_files = [self._read_last_files(node) for node in self._nodes.values() if node.log]
+        secret_names = {self._options.config.name, self._rules.key_name, *self._own.secret_names}
+        for name in list_exposed_files(last_files[0], new) if last_files else ():
+            if any(name in files and name not in list_exposed_files(files, new) for files in last_files):
+                continue
+            if name in secret_names or (new[name].digest and b"PRIVATE KEY" in self._contents.read(new[name].digest)):
+                old = last_files[0][name]
+                yield (
+                    f"{name} may have secrets, and its mode {new[name].mode:04o} would open it to all users. Restore "
+                    f"its mode {old.mode:04o} and its owner {old.owner}:{old.group}, or add --force."
+                )
+
     def _list_files_since(self, log: list[Version], start: Version | None) -> list[FileSet]:
         """Return the files of each version after `start`; without a start, those of the last one."""
         position = next((at + 1 for at, version in enumerate(log) if start and version.id == start.id), -1)
@@ -201,6 +256,14 @@ class Planner:
     def _describe(self, old: FileSet, new: FileSet, names: list[str]) -> list[str]:
         old, new = ({name: files[name] for name in names if name in files} for files in (old, new))
         return [f"  {line}" for line in self._writer.describe(old, new)]
+
+    def _merge_ignore_patterns(self) -> None:
+        """Add the patterns that the merged ignore file will have, because they decide which other files are merged."""
+        own_patterns = self.ignore_patterns
+        self.ignore_patterns = ["*"]  # leaves only the ignore file
+        entry = self._merge_peers(self._read_shared_files(self._own)).get(IGNORE_FILE)
+        content = self._contents.read(entry.digest) if entry and entry.digest else b""
+        self.ignore_patterns = [*own_patterns, *parse_ignore_patterns(decode_text_file(content))]
 
     def _merge_peers(self, files: FileSet) -> FileSet:
         """Add each peer's versions that this node has missed, and then its edits.
@@ -212,7 +275,9 @@ class Planner:
             base, common = self._find_base(known, peer)
             missed = self._list_files_since(peer.log, common)
             outside = {name: entry for name, entry in [base, *missed][-1].items() if os.path.isabs(name)}
-            theirs = outside | self._read_shared_files(peer)
+            # A file that the peer has, but does not share, has not been removed there.
+            unshared = {name: x for name, x in peer.files.items() if name in files and x.kind != "directory"}
+            theirs = outside | unshared | self._read_shared_files(peer)
             if missed or common is None:
                 files, conflicts = self._replay([base, *missed, theirs], files)
             else:
@@ -246,17 +311,21 @@ class Planner:
             raise SipherdError("this node has no previous version, because it has seen no `sipherd cluster apply`")
         for number, peer in self._peers.items():
             if peer.log and not _contains(log, peer.log[-1]) and _contains(peer.log, *log):
+                newest = peer.log[-1]
+                advice = "first run `sipherd cluster apply --merge` here"
+                if _contains(peer.log, log[-1]):
+                    advice = f"run the command on node {number}, or {advice}"
                 raise SipherdError(
-                    f"this node has missed version {peer.log[-1].number}: run the command on node {number}, "
-                    "or first run `sipherd cluster apply --merge` here"
+                    f"this node has missed node {number}'s version {newest.number}, "
+                    f"which {newest.operator} has applied on node {newest.node}: {advice}"
                 )
         last = self._read_last_files(self._own)
         is_everywhere = all(self._read_shared_files(peer) == own_files for peer in self._peers.values())
         if self._options.undo and own_files != last and is_everywhere and not has_skipped_nodes:
             # A deployment tool has copied a version to all nodes, and so that is the one to take back.
             log = [*log, self._new_version(log, own_files)]
-            return self._append_return(log, log[-2]), []
-        wanted = self._select_earlier_version(log)
+            return self._append_return(log, self._keep_linked_certificates(log[-2], own_files)), []
+        wanted = self._keep_linked_certificates(self._select_earlier_version(log), last)
         new = self._select_shared(wanted.files)
         objections = []
         for number, node in self._nodes.items():
@@ -269,10 +338,24 @@ class Planner:
             objections.append(
                 f"To keep it, apply it first. To discard it and go to version {wanted.number}, add --force."
             )
-        if objections and wanted is not log[-1]:
+        if objections and wanted.id != log[-1].id:
             objections.append(f"To discard only the edit, use --to-version {log[-1].number} --force.")
         is_in_place = wanted is log[-1] or (self._options.to_version is not None and new == last)
         return log if is_in_place else self._append_return(log, wanted), objections
+
+    def _keep_linked_certificates(self, wanted: Version, last: FileSet) -> Version:
+        """Return `wanted` with the present certificates and keys that a program such as certbot renews behind links."""
+        linked = {
+            name: node.files[name]
+            for node in reversed(self._nodes.values())
+            for name in node.foreign_links.keys() & self._select_shared(wanted.files).keys()
+            if node.files[name] != wanted.files[name] and b"-----BEGIN " in self._contents.read(node.files[name].digest)
+        }
+        files = wanted.files | linked
+        if not linked or (self._options.undo and self._select_shared(files) == last):
+            return wanted  # the renewal itself is to be undone, which replaces the links
+        self.warnings.append(f"linked certificates and keys do not go back: {', '.join(sorted(linked))}")
+        return wanted.model_copy(update={"files": files})
 
     def _select_earlier_version(self, log: list[Version]) -> Version:
         last = log[-1]
@@ -307,6 +390,24 @@ class Planner:
         before = {name: entry for name, entry in before.items() if name in after or name not in kept}
         links = self._own.foreign_links if node is not self._own else {}
         return Change(before=before, after=after, log=log, foreign_links=links, is_unfinished=True)
+
+    def _compare_external_files(self, may_object: bool) -> list[str]:
+        """Report the files that differ between the nodes and are not copied. Return objections for `file:` values."""
+        sources = list(self._nodes.values()) if self._options.merge else [self._own]
+        objections = []
+        for name in sorted({name for node in sources for name in node.external_names}):
+            digests = {node.external_digests.get(name) for node in self._nodes.values()} - {None}
+            if len(digests) < 2 or is_ignored(name, self.ignore_patterns):
+                continue
+            text = (
+                f"{name} differs between the nodes, and is not copied because it is outside the configuration's "
+                f"directory. Copy it yourself, or move it there. If each node has its own, list it in {IGNORE_FILE}"
+            )
+            if may_object and any(name in node.secret_names for node in sources):
+                objections.append(f"{text}.")
+            else:
+                self.warnings.append(text)
+        return objections
 
     def _find_hazards(self, number: int, change: Change) -> Iterable[str]:
         for name in list_changed(change.before, change.after):

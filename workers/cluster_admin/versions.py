@@ -49,6 +49,7 @@ class Version(BaseModel):
     files: FileSet
     previous: str = ""  # the ID of the version that `--undo` returns to; empty if there is none, or more than one
     restores: int = 0  # the number of the version that this one has returned to
+    merged_files: list[str] = []  # those with another node's change, which `--merge` has added
 
 
 def create_version(log: list[Version], files: FileSet, node: int, operator: str, now: float) -> Version:
@@ -62,6 +63,23 @@ def create_version(log: list[Version], files: FileSet, node: int, operator: str,
         files=files,
         previous=log[-1].id if log else "",
     )
+
+
+def join_branches(ours: list[Version], theirs: list[Version]) -> list[Version]:
+    """Return a log followed by the versions that another node has installed meanwhile.
+
+    A number that both have used is given up, so that `--to-version` cannot select the wrong version.
+    """
+    first_theirs = theirs[0].number
+    log = [version for version in ours if version.number < first_theirs]
+    last_number = max(version.number for version in (*ours, *theirs))
+    for branch in (ours[len(log) :], theirs):
+        numbers = {version.number: last_number + offset for offset, version in enumerate(branch, 1)}
+        last_number += len(branch)
+        for version in branch:
+            restores = numbers.get(version.restores, version.restores)
+            log.append(version.model_copy(update={"number": numbers[version.number], "restores": restores}))
+    return log
 
 
 def compute_digest(content: bytes) -> str:

@@ -12,7 +12,7 @@ import pytest
 from proxy.errors import SipherdError
 from tests.support.sizes import sized
 from tests.support.workers.apply_cluster import SimulatedCluster
-from workers.cluster_admin import agent, node_files
+from workers.cluster_admin import agent, apply, node_files
 from workers.cluster_admin.history import list_versions
 from workers.cluster_admin.messages import Request
 
@@ -89,7 +89,9 @@ def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, hol
             break
         except SipherdError as error:
             message = str(error)
-        assert "Nothing has changed" in message or "All nodes run the previous version" in message
+        assert "Nothing has changed" in message or "All nodes have their files as they were" in message
+        assert cluster.report.fields["version"] is None
+        assert not any(node["files"] for node in cluster.report.fields["nodes"])
         assert all(node.running == old for node in cluster.nodes.values())
         assert (cluster.nodes[1].read_files(), cluster.nodes[2].read_files()) == (new, old)
         cluster.apply(restart=True)
@@ -147,7 +149,7 @@ def test_edits_of_one_line_cannot_be_merged_and_force_keeps_a_copy(cluster, tmp_
 def test_edit_during_a_run_is_not_overwritten(cluster):
     change(cluster.nodes[1], 1)
     cluster.on_step = lambda: cluster.steps[-1:] == [("check", 2)] and not change(cluster.nodes[2], 2)
-    with pytest.raises(SipherdError, match="changed while this command was running"):
+    with pytest.raises(SipherdError, match=r"^node 2: routing.py changed while [a-z ]+\.\nNothing has changed"):
         cluster.apply()
     assert "FIRST = 2" in cluster.nodes[2].read_files()["routing.py"][0]
 
@@ -252,3 +254,47 @@ def test_key_that_is_no_longer_shared_stays_on_all_nodes(cluster):
     )
     cluster.apply()
     assert "cluster.key" in one.read_files().keys() & two.read_files().keys()
+
+
+@pytest.mark.parametrize("has_other_edit", [False, True])
+@pytest.mark.parametrize(("at", "operator", "is_refused"), [(1, "anna", False), (1, "ben", True), (2, "anna", True)])
+def test_only_ones_own_version_can_be_taken_back_by_an_edit(
+    cluster, monkeypatch, at, operator, is_refused, has_other_edit
+):
+    monkeypatch.setattr(apply, "find_operator_name", lambda: operator)
+    change(cluster.nodes[at], 1)
+    cluster.apply(at)
+    monkeypatch.setattr(apply, "find_operator_name", lambda: "anna")
+    change(cluster.nodes[1], 0)
+    new = change(cluster.nodes[1], int(has_other_edit), "SECOND")
+    if is_refused:
+        with pytest.raises(SipherdError, match=rf"(?s)take back version 2, which {operator}.*-FIRST = 1.*--force"):
+            cluster.apply(show_policy=True)
+    cluster.apply(force=is_refused)
+    assert cluster.runs(new)
+
+
+def test_failed_merge_does_not_put_a_peers_edit_into_effect(cluster):
+    one, two = cluster.nodes.values()
+    old = two.running
+    edits = [change(one, 1), change(two, 2, "SECOND")]
+    one.rejects_reloads = True
+    with pytest.raises(SipherdError, match="Node 2 runs the previous version, without its edit of routing"):
+        cluster.apply(merge=True)
+    assert [one.running, two.running, one.read_files(), two.read_files()] == [old, old, *edits]
+
+
+def test_number_that_two_nodes_have_used_is_given_up(cluster):
+    one, two = cluster.nodes.values()
+    for node, other in ((one, two), (two, one)):
+        node.is_down, other.is_down = False, True
+        node.write(f"{node.number}.txt", "text")
+        assert f"Node {node.number} has version 2." in cluster.apply(node.number, skip_unreachable=True)["messages"]
+    one.is_down = False
+    with pytest.raises(SipherdError, match=r"missed node 2's version 2, .*: first run"):
+        cluster.apply(to_version=2)
+    assert "Version 2 of node 2 is now version 4." in cluster.apply(merge=True)["messages"]
+    rows = list_versions(two.config)["versions"]
+    assert [(row["version"], row["change"]) for row in rows[1:3]] == [(3, "1.txt"), (4, "2.txt")]
+    with pytest.raises(SipherdError, match="no version 2"):
+        cluster.apply(at=2, to_version=2)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from proxy.errors import SipherdError
-from workers.cluster_admin import file_writer
+from workers.cluster_admin import agent, file_writer
 from workers.cluster_admin.differences import DifferenceWriter
 from workers.cluster_admin.file_sets import take_snapshot
 from workers.cluster_admin.node_files import Change
@@ -31,7 +31,9 @@ def test_modes_links_and_removals_arrive_and_are_undone(cluster):
     assert [os.readlink(two.directory / name) for name in ("current", "paid")] == ["private", "is-paid"]
     assert (two.directory / "private").stat().st_mode & 0o777 == 0o700
     (two.directory / "paid").unlink()
-    cluster.apply(at=2)
+    with pytest.raises(SipherdError, match="paid on node 2 would take back version 2"):
+        cluster.apply(at=2)
+    cluster.apply(at=2, force=True)
     assert not (one.directory / "paid").is_symlink()
     cluster.apply(to_version=1)
     assert cluster.runs(old)
@@ -72,6 +74,79 @@ def test_certbots_archive_is_never_written(cluster, tmp_path):
         cluster.apply(at=2)
     cluster.apply(at=2, force=True)
     assert (one.running["tls.crt"][0], live.read_text()) == ("third", "second")
+
+
+@pytest.mark.parametrize("at", [1, 2])
+def test_going_back_keeps_a_renewed_certificate_and_its_link(cluster, tmp_path, at):
+    one, two = cluster.nodes.values()
+    live = tmp_path / "1/live.pem"
+    (one.directory / "tls.crt").symlink_to(live)
+    for serial in (1, 2):
+        live.write_text(f"-----BEGIN CERTIFICATE {serial}")
+        one.edit("routing.py", f"FIRST = {serial - 1}", f"FIRST = {serial}")
+        assert {f"Node {x}: reloaded, changed: tls.crt." for x in (1, 2)} <= set(cluster.apply()["messages"])
+    assert "do not go back: tls.crt" in str(cluster.apply(at, undo=True)["warnings"])
+    assert not cluster.apply(at, to_version=2)["changed"]
+    assert cluster.runs(one.read_files())
+    assert (two.running["routing.py"][0][:9], two.running["tls.crt"][0]) == ("FIRST = 1", live.read_text())
+    assert (one.directory / "tls.crt").is_symlink()
+
+
+def test_backup_files_are_left_out_unless_the_configuration_names_them(cluster):
+    one, two = cluster.nodes.values()
+    for suffix in (".orig", ".rej", ".bak", ".save", ".save.1", ".ucf-dist", ".rpmnew", "~", "_BASE_12.py"):
+        one.write(f"routing{suffix}", "old")
+    one.write("secret.bak", "s" * 32)
+    one.edit("sipherd.toml", "the secret of all nodes, 32 bytes", "file:secret.bak")
+    cluster.apply()
+    assert sorted(two.read_files()) == ["routing.py", "secret.bak", "sipherd.toml"]
+
+
+def test_secret_outside_the_directory_must_be_the_same_or_ignored(cluster, tmp_path, monkeypatch):
+    one, two = cluster.nodes.values()
+    secret = tmp_path / "secret"
+    secret.write_text("s" * 32)
+    one.edit("sipherd.toml", "the secret of all nodes, 32 bytes", f"file:{secret}")
+    assert not cluster.apply()["warnings"]
+    compute = agent.compute_file_digests
+
+    def compute_on_node(names):  # the simulated nodes have one file system
+        secret.write_text(str(cluster.steps[-1][1]) * 32)
+        return compute(names)
+
+    monkeypatch.setattr(agent, "compute_file_digests", compute_on_node)
+    with pytest.raises(SipherdError, match=f"{secret} differs between the nodes"):
+        cluster.apply()
+    assert "differs between the nodes" in str(cluster.apply(force=True)["warnings"])
+    two.write(".applyignore", str(secret))
+    assert not cluster.apply(at=2)["warnings"]
+
+
+@pytest.mark.parametrize("name", ["sipherd.toml", "tls.key", "word", "routing.py"])
+def test_no_file_is_opened_to_all_users_silently(cluster, name):
+    one, two = cluster.nodes.values()
+    one.write("tls.key", "-----BEGIN PRIVATE KEY"), one.write("word", "s" * 32)
+    one.edit("sipherd.toml", "the secret of all nodes, 32 bytes", "file:word")
+    (one.directory / name).chmod(0o640)
+    cluster.apply()
+    (one.directory / name).chmod(0o644)
+    is_secret = name != "routing.py"
+    if is_secret:
+        with pytest.raises(SipherdError, match=f"{name} may have secrets.*0640"):
+            cluster.apply()
+        assert two.read_files()[name][1] == 0o640
+    assert cluster.apply(force=is_secret)["warnings"] == [f"all users of node 2 get access to {name}"]
+
+
+def test_merge_follows_a_peers_ignore_file(cluster):
+    one, two = cluster.nodes.values()
+    one.write("data/block.txt", "0")
+    cluster.apply()
+    two.write(".applyignore", "data"), two.write("data/block.txt", "2"), one.write("data/block.txt", "1")
+    assert "removed" not in str(cluster.apply(merge=True))
+    assert [x.read_files()["data/block.txt"][0] for x in (one, two)] == ["1", "2"]
+    assert ".applyignore" in one.read_files()
+    assert not cluster.apply()["changed"]
 
 
 def test_ignored_files_stay_each_nodes_own(cluster):

@@ -1,4 +1,4 @@
-"""Random edits on any node, applies, merges, undos, failures, interruptions and nodes that are down.
+"""Random edits on any node, applies, merges, undos, stashes, failures, full disks and nodes that are down.
 
 The judge knows nothing of versions. It follows *slots*, such as a line of the policy, to which each edit gives a value
 that no slot has had before. It requires that no command loses a value without `--force`, and that each result is true.
@@ -6,6 +6,7 @@ that no slot has had before. It requires that no command loses a value without `
 
 from __future__ import annotations
 
+import errno
 import random
 import re
 from collections import Counter
@@ -44,9 +45,32 @@ class History:
         ]  # what all nodes ran after the last command; None if that has failed or skipped one
         self.undo_target = None
         self.applied = [self.agreed]
+        self.author = None  # the node that has applied the step from `undo_target` to `agreed`
+        self.full_node = None
+        install_durably = node_files.install_durably
+        monkeypatch.setattr(node_files, "install_durably", lambda *args: self.use_disk(*args) or install_durably(*args))
         self.on_write = lambda: False
         write_entry = node_files.write_entry
         monkeypatch.setattr(node_files, "write_entry", lambda *args: self.on_write() or write_entry(*args))
+
+    def use_disk(self, _staged, path):
+        if self.full_node and path.is_relative_to(self.full_node.directory.parent):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def stash(self):
+        """Take another node's latest change of the policy back, as `git stash` does. No node may apply that."""
+        lines = [(x, self.agreed[x], self.undo_target[x]) for x in SLOTS[:2] if self.agreed[x] != self.undo_target[x]]
+        if not lines or any(x.is_down for x in self.nodes) or any(x != self.agreed for x in self.read().values()):
+            return
+        node = self.random.choice([node for node in self.nodes if node is not self.author])
+        text = node.read_files()["routing.py"][0]
+        for slot, new, old in lines:
+            node.edit("routing.py", f"{slot} = {new}\n", f"{slot} = {old}\n")
+        self.cluster.on_step = lambda: False
+        for source, merge in ((node, False), (node, True), (self.author, True)):
+            with pytest.raises(SipherdError, match=r"(?s)would take back version.*Nothing has changed"):
+                self.cluster.apply(source.number, merge=merge)
+        node.write("routing.py", text)
 
     def read(self):
         return {node.number: read_slots(node.read_files()) for node in self.nodes}
@@ -69,7 +93,7 @@ class History:
 
     def run_command(self, source, options):
         """Return "OK", "interrupted" or the error."""
-        fault, countdown = self.random.choice([None] * 5 + ["interrupt", "crash", "fail", "reject"]), count()
+        fault, countdown = self.random.choice([None] * 5 + ["interrupt", "crash", "fail", "reject", "full"]), count()
         position = self.random.randrange(3 if fault == "crash" else 16 * len(self.nodes))
 
         def strike():
@@ -80,6 +104,7 @@ class History:
         self.on_write = strike if fault == "crash" else lambda: False
         self.cluster.on_step = strike if fault in ("interrupt", "fail") else lambda: False
         self.random.choice(self.nodes).rejects_reloads = fault == "reject"
+        self.full_node = self.random.choice(self.nodes) if fault == "full" else None
         self.has_fault = fault is not None
         try:
             self.cluster.apply(source.number, **options)
@@ -89,6 +114,7 @@ class History:
             return "interrupted"
         finally:
             self.on_write = lambda: False
+            self.full_node = None
             for node in self.nodes:
                 node.rejects_reloads = False
                 with node_files.NodeFiles(node.directory, node.directory.with_name("var")).locked("the test"):
@@ -107,16 +133,34 @@ class History:
         self.judge_losses(kind, before, after)
         if "Nothing has changed" in outcome or kind == "dry_run" or (outcome == "OK" and not report["changed"]):
             assert is_untouched
-        if "All nodes run the previous version" in outcome:
-            assert before == after
+        if outcome != "OK":
+            self.judge_failure(outcome, before, after, report)
         is_only_editor = all(slots == self.agreed for number, slots in before.items() if number != source.number)
         if is_only_editor and kind != "undo" and not self.has_fault and not any(x.is_down for x in self.nodes):
-            assert outcome == "OK", "a false refusal"
+            removed = [x for x, value in before[source.number].items() if value is None and self.agreed[x]]
+            is_reversal = any(f"{name} on node {source.number} would take back" in outcome for name in removed)
+            assert outcome == "OK" or is_reversal, "a false refusal"
         if outcome == "OK" and kind != "dry_run":
             self.judge_success(kind, source, before, after, report)
         elif "Nothing has changed" not in outcome and kind != "dry_run":
             self.agreed = self.undo_target = None
             self.applied += after.values()
+
+    def judge_failure(self, outcome, before, after, report):
+        assert report["version"] is None
+        if "No space left" in outcome:
+            assert outcome.count("No space left on device: '/") == 1
+        if "Nothing has changed" in outcome:
+            assert not report["changed"]
+            assert not any(node["files"] or node["action"] for node in report["nodes"])
+        if "All nodes have their files as they were" in outcome:
+            assert before == after
+        for node in self.nodes:
+            running = read_slots(node.running)
+            if f"Node {node.number} runs the previous version" in outcome:
+                assert running != after[node.number]
+            if f"Node {node.number} runs the files that it had before" in outcome:
+                assert running == before[node.number]
 
     def judge_success(self, kind, source, before, after, report):
         result = after[source.number]
@@ -133,6 +177,7 @@ class History:
             assert result == self.undo_target, "--undo goes back exactly one version"
         if kind == "undo" or result != self.agreed or not is_agreed:
             self.undo_target = self.agreed if is_agreed and kind != "undo" else None
+            self.author = source
         self.agreed = result if is_agreed else None
         self.applied.append(result)
 
@@ -171,6 +216,8 @@ class History:
                         node.is_down = node is down
                 case "command":
                     self.command()
+                    if self.agreed and self.undo_target and self.random.random() < 0.5:
+                        self.stash()
 
 
 @pytest.mark.parametrize("seed", range(sized(12, full=300)))
