@@ -164,29 +164,25 @@ class NodeAgent:
 
     def _describe(self, request: Request) -> Response:
         state = self._files.state
-        shared = []
+        description = NodeDescription(log=state.log, is_unfinished=state.is_unfinished)
         used_files = []
-        secret_names = []
-        external_names = []
         with suppress(SipherdError):  # the configuration may be half edited
             config = load_config(self._config, NeededSecrets.NONE)
-            shared = list_shared_files(config)
+            description.node_id = config.node.id
+            description.shared = list_shared_files(config)
             used_files = list_used_files(config)
-            secret_names = list_secret_files(config)
-            external_names = list_external_files(config, used_files, shared)
-        snapshot = self._files.take_snapshot({*request.names, *shared}.union(*(each.files for each in state.log)))
-        description = NodeDescription(
-            files=snapshot.files,
-            shared=shared,
-            secret_names=secret_names,
-            external_names=external_names,
-            external_digests=compute_file_digests({*external_names, *request.external_names}),
-            foreign_links=snapshot.foreign_links,
-            log=state.log,
-            is_unfinished=state.is_unfinished,
-            stored_digests=self._files.list_stored_digests(),
-            is_running=self._server.is_running,
-        )
+            description.secret_names = list_secret_files(config)
+            description.external_names = list_external_files(config, used_files, description.shared)
+            if (key_file := config.cluster.key_file) and not config.cluster.shared_key:
+                description.own_key_digest = compute_file_digests([str(key_file)]).get(str(key_file), "")
+        names = {*request.names, *description.shared}.union(*(each.files for each in state.log))
+        snapshot = self._files.take_snapshot(names)
+        self._files.sync_files([*snapshot.files, *description.external_names])
+        description.files = snapshot.files
+        description.foreign_links = snapshot.foreign_links
+        description.external_digests = compute_file_digests({*description.external_names, *request.external_names})
+        description.stored_digests = self._files.list_stored_digests()
+        description.is_running = self._server.is_running
         if description.is_running:
             description.is_active = self._server.is_active()
             loaded_at = max(state.reloaded_at, self._server.read_start_time())

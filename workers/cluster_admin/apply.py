@@ -30,6 +30,7 @@ from workers.cluster_admin.versions import (
     list_changed,
     list_digests,
 )
+from workers.cluster_setup.host_files import NODE_ID_FILE
 from workers.runtime.readiness_problems import ProblemKind
 from workers.settings.cluster import parse_cluster_url
 from workers.settings.file import load_config
@@ -145,6 +146,9 @@ class ApplyRun:
         self._finish()
 
     def _record_success(self) -> None:
+        for node in self._nodes:
+            if not node.state.is_running and node.action != "restart":
+                self._warn(f"the server of node {node.number} is not running")
         self._result["version"] = self._own.change.log[-1].number
         self._result["nodes"] = [node.describe_work(is_complete=True) for node in self._nodes]
         self._result["changed"] = any(node.action or not node.has_version for node in self._nodes)
@@ -208,11 +212,25 @@ class ApplyRun:
             external = external.union(node.state.external_names)
             asked[node.number] = (names, external)
 
+    def _require_own_identities(self) -> None:
+        """Raise SipherdError if a node has another one's ID, as after a copy of the directory. Warn of a copied key."""
+        key_holders: dict[str, int] = {}
+        for node in self._nodes:
+            if node.state.node_id not in (0, node.number):
+                raise SipherdError(f"{_describe_wrong_id(node.number, node.state.node_id)}, or correct --peer")
+            digest = node.state.own_key_digest
+            if digest and key_holders.setdefault(digest, node.number) != node.number:
+                self._warn(  # no refusal, because peer_keys may list one key for several nodes
+                    f"nodes {key_holders[digest]} and {node.number} have the same [cluster] key_file, although "
+                    "shared_key is off. If one has overwritten the other, restore that before its next restart"
+                )
+
     def _plan(self, rules: SharingRules) -> None:
         def new_version(log: list[Version], files: FileSet) -> Version:
             return create_version(log, files, self._own.number, self._operator, time.time())
 
         self._describe_nodes()
+        self._require_own_identities()
         if not self._own.state.shared:
             raise SipherdError("this node's configuration has become invalid: run `sipherd check`")
         planner = Planner(self._options, rules, {node.number: node.state for node in self._nodes}, self, new_version)
@@ -403,6 +421,7 @@ def apply_to_cluster(options: ApplyOptions, report: Report) -> None:
     except ConfigError as error:
         raise ConfigError([*error.errors, "Nothing has changed."]) from None
     require_shared_config(config)
+    _require_running_id(config)
     hosts, replicating = _find_peers(config, dict(options.peers))
     directory = config.path.parent
     names = list_shared_files(config)
@@ -419,6 +438,23 @@ def apply_to_cluster(options: ApplyOptions, report: Report) -> None:
         except KeyboardInterrupt:
             report.say("Interrupted. Run the same command again to finish.")
             raise
+
+
+def _describe_wrong_id(number: int, found: int) -> str:
+    return (
+        f"the files of node {number} give it the ID {found}. If they are a copy of another node's directory, "
+        f"write {number} into its {NODE_ID_FILE} again, and leave that file out of such copies. "
+        "Otherwise correct its [node] id"
+    )
+
+
+def _require_running_id(config: Config) -> None:
+    """Raise SipherdError if this node's files have another ID than its server, because it would log in to itself."""
+    clusters = []
+    with suppress(SipherdError):
+        clusters = call_server(config.node.runtime_dir, "cluster_status").get("Clusters", [])
+    if clusters and (running_id := clusters[0]["node_id"]) != config.node.id:
+        raise SipherdError(f"{_describe_wrong_id(running_id, config.node.id)}.\nNothing has changed")
 
 
 def _find_peers(config: Config, given_hosts: dict[int, str]) -> tuple[dict[int, str], set[int]]:

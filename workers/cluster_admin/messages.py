@@ -37,6 +37,8 @@ class Request(_Message):
 class NodeDescription(_Message):
     """The state of a node before a change."""
 
+    node_id: int = 0  # according to its files; 0 if they are invalid
+    own_key_digest: str = ""  # of its cluster key, if each node has its own
     files: FileSet = {}  # those that are shared, requested, or in a version
     shared: list[str] = []  # the names of those that its configuration selects
     secret_names: list[str] = []  # the files that its configuration reads with `file:`

@@ -6,6 +6,7 @@ overwritten file that belonged to no version.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import shutil
@@ -34,7 +35,7 @@ from workers.cluster_admin.versions import (
     list_digests,
 )
 from workers.cluster_setup.host_files import find_server_owner
-from workers.system.durable_files import install_durably, sync_new_entry
+from workers.system.durable_files import install_durably, sync_new_entry, sync_to_disk
 
 _LEGACY_UNDO_FILE: Final = f"{STAGING_PREFIX}apply.json"  # version 1.2 kept it next to the configuration
 _MAX_REPLACED_SETS: Final = 100
@@ -177,9 +178,21 @@ class NodeFiles:
         """Store `state` durably."""
         _write_private_file(self.version_directory / "state.json", self.state.model_dump_json().encode())
 
+    def sync_files(self, names: Iterable[str]) -> None:
+        """Write hand-edited files to the disk. A power failure could empty them, which would look like a new edit."""
+        paths = {self.directory / name for name in names}
+        for path in paths | {path.parent for path in paths}:
+            try:
+                if path.is_file() or path.is_dir():
+                    sync_to_disk(path)
+            except OSError as error:
+                if error.errno not in (errno.EINVAL, errno.EROFS, errno.EACCES):  # read-only, or not this user's
+                    raise
+
     def record_version(self, names: Iterable[str], node: int, operator: str) -> None:
         """Store the present files as a version, unless they are the last one."""
         files = self.take_snapshot(names).files
+        self.sync_files(files)
         log = self.state.log
         if not log or log[-1].files != files:
             log = [*log, create_version(log, files, node, operator, time.time())]

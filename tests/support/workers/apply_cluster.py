@@ -73,6 +73,8 @@ class SimulatedNode:
         return 0.0
 
     def check(self, files, request: Request) -> Response:
+        if "sipherd.toml" not in request.change.after:  # each node has its own
+            return Response()
         digest = request.change.after["sipherd.toml"].digest
         text = (files.read_contents([digest]) | request.contents)[digest].decode()
         return Response(restart_settings=["capacity"] * self._needs_restart(text), can_restart=True)

@@ -298,3 +298,33 @@ def test_number_that_two_nodes_have_used_is_given_up(cluster):
     assert [(row["version"], row["change"]) for row in rows[1:3]] == [(3, "1.txt"), (4, "2.txt")]
     with pytest.raises(SipherdError, match="no version 2"):
         cluster.apply(at=2, to_version=2)
+
+
+@pytest.mark.parametrize("stopped", [1, 2])
+def test_stopped_server_is_reported_in_json(cluster, stopped):
+    cluster.nodes[stopped].is_running = False
+    change(cluster.nodes[1], 1)
+    for reloaded in ([3 - stopped], []):
+        result = cluster.apply()
+        assert result["warnings"] == [f"the server of node {stopped} is not running"]
+        assert [node["node"] for node in result["nodes"] if node["action"]] == reloaded
+
+
+def test_copied_node_id_is_refused_on_either_node(cluster, monkeypatch):
+    cluster.nodes[2].write("node.id", "1")
+    message = r"(?s)node 2 give it the ID 1.*write 2 into its node\.id.*Nothing has changed"
+    with pytest.raises(SipherdError, match=message):
+        cluster.apply(restart=True, force=True)
+    monkeypatch.setattr(apply, "call_server", lambda *_: {"Clusters": [{"node_id": 2}]})
+    with pytest.raises(SipherdError, match=message):
+        apply.apply_to_cluster(apply.ApplyOptions(cluster.nodes[2].config, ssh="false"), cluster.report)
+
+
+def test_copied_cluster_key_gets_a_warning(cluster):
+    for node in cluster.nodes.values():
+        keys = f'key_file = "cluster.key"\npeer_keys = {{ {3 - node.number} = "{"b" * 40}", 3 = "{"c" * 40}" }}'
+        node.edit("sipherd.toml", "insecure = true", keys)
+        node.write(".applyignore", "sipherd.toml"), node.write("cluster.key", "a" * 40, 0o600)
+    assert "the same [cluster] key_file" in str(cluster.apply()["warnings"])
+    cluster.nodes[2].write("cluster.key", "d" * 40)
+    assert not cluster.apply()["warnings"]

@@ -7,6 +7,7 @@ that no slot has had before. It requires that no command loses a value without `
 from __future__ import annotations
 
 import errno
+import os
 import random
 import re
 from collections import Counter
@@ -29,9 +30,15 @@ def read_slots(files):
     return slots | dict(re.findall(r"(FIRST|SECOND) = (\d+)", policy))
 
 
+def identify_write(status):
+    return status.st_ino, status.st_mtime_ns, status.st_size
+
+
 class History:
     def __init__(self, directory, seed, monkeypatch):
         self.random = random.Random(seed)
+        self.synced = set()
+        monkeypatch.setattr(os, "fsync", lambda fd: self.synced.add(identify_write(os.fstat(fd))))
         self.cluster = SimulatedCluster(directory, self.random.choice([1, 2]), self.random.choice([2, 2, 3]))
         self.cluster.apply()
         self.nodes = list(self.cluster.nodes.values())
@@ -170,6 +177,8 @@ class History:
                 kept = " ".join(warning for warning in report["warnings"] if "keeps what is not in" in warning)
                 assert all(value == result[slot] or slot in kept for slot, value in after[node.number].items())
                 assert read_slots(node.running) == after[node.number]
+                writes = {identify_write((node.directory / name).stat()) for name in node.read_files()}
+                assert writes <= self.synced, "a power failure could empty a file"
         if kind in ("apply", "force"):
             assert result == before[source.number]
         is_agreed = not report["skipped"] and all(slots == result for slots in after.values())
