@@ -73,5 +73,5 @@ class VerdictPublisher:
         network.collect_responses(now)
         if has_traffic:
             network.connectivity.on_traffic(now)
-        network.send_probes(now, is_alone=True, local_addresses=())  # no peer reports on its own router
+        network.send_probes(now, is_in_doubt=True, local_addresses=())  # no peer reports on its own router
         return not network.connectivity.is_lost

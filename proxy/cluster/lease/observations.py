@@ -61,6 +61,12 @@ class Observations:
         """Return True if this node is alone, or is about to be."""
         return bool(self.peers) and all(now - peer.received_at >= OVERDUE_MS for peer in self.list_contacts(now))
 
+    def is_holder_unconnected(self, now: int) -> bool:
+        """Return True if a peer holds the lease without any response to its probes, and its virtual IP is silent."""
+        claims = map(self.get_claim, self.list_contacts(now))
+        has_no_response = any(x.role == LeaseRole.HOLDING and x.link.reach < x.link.expected for x in claims)
+        return has_no_response and self.can_probe_address and self.is_address_silent
+
     def find_last_claim_time(self) -> int:
         """Return when a peer last said that it holds or requests the lease."""
         claimants = (peer for peer in self.peers if self.get_claim(peer).role >= LeaseRole.REQUESTING)

@@ -95,8 +95,10 @@ class LeaseKeeper:
 
     def _send_probes(self, now: int, local_addresses: Collection[IpAddress]) -> int:
         """Probe the networks where that is due. Return when it is due next."""
-        is_alone = {each.network: each.seen.are_peers_overdue(now) for each in self.leases.values()}
-        return min((x.send_probes(now, is_alone[x], local_addresses) for x in is_alone), default=now + LEASE_MS)
+        is_in_doubt = dict.fromkeys(self._networks.values(), False)
+        for each in self.leases.values():
+            is_in_doubt[each.network] |= each.seen.are_peers_overdue(now) or each.seen.is_holder_unconnected(now)
+        return min((x.send_probes(now, is_in_doubt[x], local_addresses) for x in is_in_doubt), default=now + LEASE_MS)
 
     def _note_traffic(self, now: int) -> None:
         """Pass on that SIP messages have arrived. Without the lease, those for a virtual IP get no further."""

@@ -1,7 +1,7 @@
 """Probes other machines through the interface of this node's virtual IPs, or of its anycast address.
 
 Each round asks the router and `[cluster] probe_hosts`. Name servers are added while those are silent. Gateways and
-neighbours are added only while the node has lost its peers and would otherwise count as cut off.
+neighbours are added only while no peer seems able to serve, and the node would otherwise count as cut off.
 """
 
 from __future__ import annotations
@@ -81,10 +81,10 @@ class NetworkWatch:
         if _collect(self._address_probes):
             self.address_confirmed_at = now
 
-    def send_probes(self, now: int, is_alone: bool, local_addresses: Collection[IpAddress]) -> int:
+    def send_probes(self, now: int, is_in_doubt: bool, local_addresses: Collection[IpAddress]) -> int:
         """Send a round of probes if it is due, and judge the responses so far. Return when the next round is due.
 
-        `is_alone` is True while no peer responds, and `local_addresses` are the virtual IPs that this node has.
+        `is_in_doubt` is True while no peer seems able to serve. `local_addresses` are this node's virtual IPs.
         """
         connectivity = self.connectivity
         if not self._is_enabled:
@@ -92,22 +92,22 @@ class NetworkWatch:
         if now >= self._next_route_check_at:
             self._check_routes(now)
         if now >= connectivity.next_round_at(now):
-            self._send_round(now, is_alone, [each for each in self._addresses if each in local_addresses])
+            self._send_round(now, is_in_doubt, [each for each in self._addresses if each in local_addresses])
         connectivity.update(now)
         if self._saved_state.set_router(str(self._addresses[0]), self.router, connectivity.expected):
             log = self._topology.process_context.log
             log.notice("probe responses changed", router=self.router or "none", best=connectivity.expected.name.lower())
         return connectivity.next_round_at(now)
 
-    def _send_round(self, now: int, is_alone: bool, local_addresses: list[IpAddress]) -> None:
+    def _send_round(self, now: int, is_in_doubt: bool, local_addresses: list[IpAddress]) -> None:
         connectivity = self.connectivity
-        needs_last_resort = is_alone and connectivity.needs_more_targets
+        needs_last_resort = is_in_doubt and connectivity.needs_more_targets
         probes = [*self._link_probes, *self._usual_probes]
         if now >= self._others_probed_at + RENEWAL_INTERVAL_MS and (needs_last_resort or not self._has_usual_response):
             self._others_probed_at = now
             probes += self._name_server_probes
             probes += self._open_last_resort_probes(local_addresses) if needs_last_resort else ()
-        if not is_alone:
+        if not is_in_doubt:
             self._last_resort_sources = None  # the neighbours may have changed by the next time
             _close(self._last_resort_probes)
         elif local_addresses and not needs_last_resort:
