@@ -22,6 +22,7 @@ from tests.simulation.billing.party import Party
 
 _BYE_RESPONSE_WAIT_S: Final = 3.6
 _NO_SUCH_DIALOG: Final = 481
+_NOT_SIGNS_OF_LIFE: Final = (_NO_SUCH_DIALOG, 502, 503, 504)  # a proxy in front of a dead gateway sends the last three
 
 
 class Delivery(NamedTuple):
@@ -107,7 +108,8 @@ class BillableLeg:
         return [*{each.message.branch: each for each in reversed(self._sent) if each.is_response(method)}.values()]
 
     def _list_signs_of_life(self) -> list[float]:
-        """Return when the unacknowledged 2xx and the responses to pings arrived. Only 481 says that a leg is gone."""
-        pings = [each.time for each in self._list_first_responses("OPTIONS") if each.message.status != _NO_SUCH_DIALOG]
+        """Return when the unacknowledged 2xx and the responses to pings arrived that show that the leg exists."""
+        responses = self._list_first_responses("OPTIONS")
+        pings = [each.time for each in responses if each.message.status not in _NOT_SIGNS_OF_LIFE]
         acked_at = min((each.time for each in self._received if each.is_request("ACK")), default=inf)
         return [self.answer, *(time for time in self._answers if time < acked_at), *pings]

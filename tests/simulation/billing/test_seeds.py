@@ -26,7 +26,7 @@ def choose_scenarios() -> Iterator[Scenario]:
 
 REGRESSION_SEEDS = (
     *(382, 523, 564, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
-    *(12435, 13585, 14524, 15127, 16862, 50688, 102131, 103318, 103775, 107117, 108020, 130422),
+    *(12435, 13585, 14524, 15127, 16862, 50479, 50688, 102131, 103318, 103775, 107117, 108020, 130422),
     *(200819, 200969, 201552, 201741, 406007, 506084, 507591),
 )
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
@@ -44,10 +44,9 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
         assert Simulation(scenario._replace(has_replays=True), tmp_path).run() == [], scenario
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the CDR is off by 2 to 4 seconds after a trunk restarts")
-@pytest.mark.parametrize(("seed", "has_replays"), [(50479, False), (50502, True)])
-def test_seed_that_fails(tmp_path: Path, seed: int, has_replays: bool) -> None:
-    assert Simulation(Scenario.from_seed(seed)._replace(has_replays=has_replays), tmp_path).run() == []
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the CDR is 2 seconds too long after a trunk restarts")
+def test_seed_that_fails(tmp_path: Path) -> None:
+    assert Simulation(Scenario.from_seed(50502)._replace(has_replays=True), tmp_path).run() == []
 
 
 @pytest.mark.parametrize(
