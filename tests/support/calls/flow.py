@@ -105,7 +105,7 @@ OMITTED_FIELDS = {
 }
 # fields with name/value pairs
 PAIR_LIST_FIELDS = {"topology_hiding", "bridge_state", "parking_state", "transfer_state", "session_timer_state"}
-BINARY_FIELDS = (b"branches", b"response", b"solicited", b"legs", b"acks")
+BINARY_FIELDS = (b"branches", b"response", b"solicited", b"legs", b"acks", b"cancels")
 BINARY_PAIR_NAMES = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
