@@ -5,22 +5,39 @@ from pathlib import Path
 
 import pytest
 
+from workers.control.health import HealthCheckResult, HealthStatus, apply_lease
+from workers.runtime.health_problems import STATUS_KEY_FOR_ADDRESS_OBSTACLES, STATUS_KEY_FOR_LEASE_RANKS, LeaseRank
+
 FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
+
+
+@pytest.mark.parametrize(
+    ("status", "has_own_problem", "rank", "priority"),
+    [
+        (HealthStatus.SERVING, False, LeaseRank.ELIGIBLE, 10),
+        (HealthStatus.NOT_SYNCED, True, LeaseRank.ELIGIBLE, 0),
+        (HealthStatus.NOT_SYNCED, True, LeaseRank.SOLE, 20),
+        (HealthStatus.NOT_SYNCED, True, LeaseRank.TRYING, -50),
+        (HealthStatus.SERVING, False, LeaseRank.DENIED, -255),
+        (HealthStatus.SERVING, False, LeaseRank.LEAVING, -255),
+        *((HealthStatus(status), True, LeaseRank.ELIGIBLE, -254) for status in (1, 3, 4)),
+    ],
+)
+def test_keepalived_prefers_fully_synced_node(status, has_own_problem, rank, priority):
+    cluster_status = {STATUS_KEY_FOR_ADDRESS_OBSTACLES: {"vip": ""}, STATUS_KEY_FOR_LEASE_RANKS: {"vip": rank}}
+    health = HealthCheckResult(status, "", cluster_status=cluster_status, has_own_problem=has_own_problem)
+    assert apply_lease(health, None, may_try=True).priority == priority
 
 
 @pytest.mark.parametrize(
     ("health_line", "priority"),
     [
-        ("0 serving", "10"),
-        ("2 serving, but not synchronised: node 2 is unreachable", "0"),
-        ("1 not serving: the server is stopping", "-254"),
-        ("2 impaired: the CDR file cannot be written", "0"),
-        ("4 impaired, handing over to node 2: the CDR file cannot be written", "-254"),
-        ("3 /var/lib/sipherd belongs to another user", "-254"),
-        ("0 serving\n1 not serving: the server is stopping", "-254"),
+        ("0 10 serving", "10"),
+        ("2 0 serving, but not synchronised: node 2 is unreachable", "0"),
+        ("0 10 serving\n1 -254 not serving: the server is stopping", "-254"),
     ],
 )
-def test_keepalived_prefers_fully_synced_node(tmp_path, health_line, priority):
+def test_script_writes_the_latest_priority(tmp_path, health_line, priority):
     server, health = tmp_path / "sipherd", tmp_path / "health"
     server.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{health_line}\nEND\n')
     server.chmod(0o755)
@@ -30,7 +47,7 @@ def test_keepalived_prefers_fully_synced_node(tmp_path, health_line, priority):
         text = text.replace(installed, str(local_path))
     subprocess.run(["sh", "-c", text, "tell-keepalived", "-c", "FILE"], check=True, timeout=30)
     assert health.read_text() == f"{priority}\n"
-    assert (tmp_path / "words").read_text() == "health -c FILE --watch\n"
+    assert (tmp_path / "words").read_text() == "health -c FILE --watch --priority\n"
 
 
 def test_script_config_and_unit_use_same_health_file():

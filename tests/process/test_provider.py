@@ -98,7 +98,8 @@ def test_following_provider_guide_yields_working_calls(
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
-    init, join, check_status = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
+    steps = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
+    init, join, check_status = steps[:3]  # the other steps set up the witness, on a third machine
     first.run(init)
     second.run(join)
     assert "Failover" in second.run(check_status)
