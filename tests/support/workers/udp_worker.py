@@ -79,8 +79,8 @@ class Harness:
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
         self.worker.loop.run_timers(self.worker.worker_context.now + 1.0)
-        totals = self.context.tables.process_table.counter_totals(counter_ids.COUNTER_COUNT)
-        return {name: count for name, count in zip(counter_ids.COUNTER_NAMES, totals, strict=True) if count}
+        columns = counter_ids.SHM_COLUMN_BY_COUNTER_NAME
+        return {name: count for name, column in columns.items() if (count := self.count(column))}
 
     def count(self, column: int) -> int:
         return self.context.tables.process_table.counter_total(column)

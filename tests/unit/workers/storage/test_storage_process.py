@@ -694,11 +694,8 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
 
 def test_storage_statistics_are_counted(storage):
     def counted() -> dict[str, int]:
-        totals = zip(
-            counter_ids.COUNTER_NAMES,
-            storage.context.tables.process_table.counter_totals(counter_ids.COUNTER_COUNT),
-            strict=True,
-        )
+        read = storage.context.tables.process_table.counter_total
+        totals = ((name, read(column)) for name, column in counter_ids.SHM_COLUMN_BY_COUNTER_NAME.items())
         return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
 
     storage.play()

@@ -126,11 +126,8 @@ def test_differences_are_added_and_gauges_set(context):
     resolver.query_count, resolver.slow_query_count, resolver.failure_count = 13, 11, 12
     tallies.copy_counters_to_shared_memory()
     tallies.copy_counters_to_shared_memory()
-    counts = {
-        name: n
-        for name, n in zip(counter_ids.COUNTER_NAMES, slots.counter_totals(counter_ids.COUNTER_COUNT), strict=True)
-        if n
-    }
+    columns = counter_ids.SHM_COLUMN_BY_COUNTER_NAME
+    counts = {name: n for name, column in columns.items() if (n := slots.counter_total(column))}
     assert counts == {
         "tm:inuse_transactions": 2,
         "tm:retransmission_req_T1_1": 1,
