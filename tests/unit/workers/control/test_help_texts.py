@@ -27,6 +27,9 @@ NOT_FIELDS = """
 def literal_keys(path):
     tree = ast.parse(Path(path).read_text())
     help_texts = {node.value for node in ast.walk(tree) if isinstance(node, ast.keyword) and node.arg == "parameters"}
+    unpacked = {value.id for node in help_texts for value in getattr(node, "values", ()) if isinstance(value, ast.Name)}
+    constants = (node for node in tree.body if isinstance(node, ast.AnnAssign))
+    help_texts |= {node.value for node in constants if node.target.id in unpacked}
     keys = [
         key for node in ast.walk(tree) if isinstance(node, ast.Dict) and node not in help_texts for key in node.keys
     ]
