@@ -28,7 +28,8 @@ PROGRAMS = {
     "chown": "",
     "runuser": 'shift 3; exec "$@"',  # -u sipherd --
     # HOST sipherd...; also rewrites the other machine's /var and virtual IP in the output to this machine's
-    "ssh": 'there=${ROOT%/*}/$1; ETC=$there/etc "${@:2}" | sed "s|$there/|$ROOT/|g; s|${1}0|${ROOT##*/}0|g"',
+    "ssh": 'there=${ROOT%/*}/$1; ETC=$there/etc "${@:2}" |\n'
+    f'{sys.executable} {Path(__file__).with_name("rewrite_export.py")} "$there/" "$ROOT/" "${{1}}0" "${{ROOT##*/}}0"',
     "sipherd": '[[ $2 != init && $2 != join ]] || set -- "$@" --keepalived "$ETC/keepalived/keepalived.conf"\n'
     'set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
     f'PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"',
