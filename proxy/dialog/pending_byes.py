@@ -11,11 +11,10 @@ from proxy.dialog import layout
 from proxy.dialog.cseq_shift import allocate_cseq, note_received_cseq
 from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
 from proxy.dialog.intervals import BYE_CONFIRMATION_TIMEOUT_S, BYE_RECHECK_INTERVAL_S, DialogTimerSettings
-from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
 from proxy.dialog.view import DialogView, Party
 from proxy.limits.bounds import MAX_CSEQ
 
-PING_END_REASONS: Final = (EndReason.PING_TIMEOUT, EndReason.REINVITE_PING_TIMEOUT)
 _RETRY_DELAYS_S: Final = (1, 2, 4, 8, 16)  # the last one is repeated
 _CSEQS_FOR_RETRIES: Final = 100
 _MAX_RECONNECT_WAIT_S: Final = 300  # the CDR waits too

@@ -121,7 +121,7 @@ from proxy.dialog.record import (
 )
 from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
 from proxy.dialog.split_merge import compare_different_answers, with_observed_end
-from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.states import PING_END_REASONS, DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.hash_functions import mix64
 from proxy.versions.record_codec import RecordCodec
@@ -161,7 +161,6 @@ _CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
         LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     ),
 )
-_PING_END_REASONS = (EndReason.PING_TIMEOUT, EndReason.REINVITE_PING_TIMEOUT)
 _FIELDS_BY_MERGE_RULE = {rule: list_fields_merged(rule) for rule in MergeRule}
 _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
@@ -348,8 +347,8 @@ def _with_earlier_answer_time(winner: bytes, leg_offset: int, loser: bytes, lose
     is_abandoned = (
         loser[loser_leg_offset + LEG_STATE_OFFSET] == STATE_DELETED
         and not loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
-        # a failed ping moves the end back to the last sign of life, although the call may have gone on
-        and get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET) not in _PING_END_REASONS
+        # a failed ping moves the end back to the last activity, although the call may have gone on
+        and get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET) not in PING_END_REASONS
     )
     if is_abandoned and get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET) < get_u64(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET

@@ -154,3 +154,6 @@ def transition_table_as_bytes() -> bytes:
         for event, next_state in row.items():
             table[state * DIALOG_EVENT_COUNT + event] = next_state or 0
     return bytes(table)
+
+
+PING_END_REASONS = (EndReason.PING_TIMEOUT, EndReason.REINVITE_PING_TIMEOUT)

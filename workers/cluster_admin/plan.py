@@ -19,7 +19,7 @@ from workers.cluster_admin.file_sets import IGNORE_FILE, is_ignored, parse_ignor
 from workers.cluster_admin.merging import list_lost_changes, merge_files, merge_lines
 from workers.cluster_admin.messages import NodeDescription
 from workers.cluster_admin.node_files import Change
-from workers.cluster_admin.versions import MAX_VERSIONS, FileSet, Version, join_branches, list_changed
+from workers.cluster_admin.versions import MAX_VERSIONS, FileSet, Version, find_last_number, join_branches, list_changed
 from workers.settings.text_files import decode_text_file
 
 
@@ -80,7 +80,7 @@ class Planner:
         self._new_version = new_version
         self._own_id, self._own = next(iter(nodes.items()))
         # The peer with the newest version comes first, because that version may supersede those of the others.
-        self._peers = dict(sorted(list(nodes.items())[1:], key=lambda item: -_last_number(item[1].log)))
+        self._peers = dict(sorted(list(nodes.items())[1:], key=lambda item: -find_last_number(item[1].log)))
         self._writer = DifferenceWriter(contents.read, options.config.name, options.show_policy)
         # A version removes the files that an earlier one had, but none that still exists here without being shared.
         versioned = {name for node in nodes.values() for version in node.log for name in version.files}
@@ -429,10 +429,6 @@ class Planner:
 def _contains(log: list[Version], *versions: Version) -> bool:
     """Return True if a log has any of the versions."""
     return any(each.id == version.id for each in log for version in versions)
-
-
-def _last_number(log: list[Version]) -> int:
-    return max((version.number for version in log), default=0)
 
 
 def _has_same_contents(first: FileSet, second: FileSet) -> bool:

@@ -52,11 +52,16 @@ class Version(BaseModel):
     merged_files: list[str] = []  # those with another node's change, which `--merge` has added
 
 
+def find_last_number(log: list[Version]) -> int:
+    """Return the highest version number in a log; 0 if it is empty."""
+    return max((version.number for version in log), default=0)
+
+
 def create_version(log: list[Version], files: FileSet, node: int, operator: str, now: float) -> Version:
     """Return a version that follows the last one of `log`."""
     return Version(
         id=secrets.token_hex(8),
-        number=max((version.number for version in log), default=0) + 1,
+        number=find_last_number(log) + 1,
         time=now,
         node=node,
         operator=operator,
@@ -72,7 +77,7 @@ def join_branches(ours: list[Version], theirs: list[Version]) -> list[Version]:
     """
     first_theirs = theirs[0].number
     log = [version for version in ours if version.number < first_theirs]
-    last_number = max(version.number for version in (*ours, *theirs))
+    last_number = find_last_number([*ours, *theirs])
     for branch in (ours[len(log) :], theirs):
         numbers = {version.number: last_number + offset for offset, version in enumerate(branch, 1)}
         last_number += len(branch)

@@ -18,14 +18,13 @@ from proxy.dialog.local_requests import HEADER_LINES_PATTERN, HeadersAndBody
 from proxy.dialog.outage import Outage, mark_unattended
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.pending_byes import (
-    PING_END_REASONS,
     list_pending_byes,
     mark_bye_as_completed,
     mark_byes_pending,
     pending_bye_flag,
     schedule_bye_retry,
 )
-from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.states import PING_END_REASONS, DialogEvent, DialogState, EndReason
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_client import DialogClient, DialogRequest

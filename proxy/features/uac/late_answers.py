@@ -100,7 +100,9 @@ class LateAnswers:
             unknown = Attempt(fork.dialog_key, fork.dialog_id, None, self._describe_gateway(branch.destination), source)
             attempt = self._attempts.get(branch.via_branch, unknown)
         call = self._load_call(attempt)
-        if call is not None and _can_take_answer(call, response.to_tag, not self._are_peers_in_sync(), True):
+        if call is not None and _can_take_answer(
+            call, response.to_tag, self._tracker.store.may_lack_peer_changes(), True
+        ):
             return False
         self._hang_up(attempt, response, branch.destination, branch.listener)
         return True
@@ -132,7 +134,7 @@ class LateAnswers:
         if (
             self._tracker.get_dialog(attempt.key) is None
             and self._load_call(attempt) is None
-            and self._are_peers_in_sync()
+            and not self._tracker.store.may_lack_peer_changes()
         ):
             self._hang_up(attempt, response, source, listener)
 
@@ -140,9 +142,6 @@ class LateAnswers:
         """Return the To tag and the payer of the 2xx that was accepted on the same branch; empty if unknown."""
         answers, via_branch = self._worker.features[CallTracker].forks.recent_answers, response.branch
         return next(((tag, payer) for branch, tag, payer in answers if branch == via_branch), (b"", b""))
-
-    def _are_peers_in_sync(self) -> bool:
-        return not self._tracker.store.may_lack_peer_changes()
 
     def _load_call(self, attempt: Attempt) -> Dialog | None:
         for key in (attempt.key, attempt.key + b"\0" + attempt.dialog_id):
