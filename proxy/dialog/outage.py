@@ -102,7 +102,7 @@ class Outage:
         self._arena.put_u64(_LOST_SETUPS_OFFSET, created_before_ms)
 
     def is_unverified(self, call: DialogView) -> bool:
-        """Return True if a call began before the outage and has shown no sign of life since."""
+        """Return True if a call began before the outage and has had no activity since."""
         if _is_marked_unverified(call):
             return True
         if call.created_ms + _MIN_OUTAGE_MS > self.end_ms:
@@ -125,7 +125,7 @@ class Outage:
 def mark_unattended(call: DialogView, since_ms: int) -> bool:
     """Store that no node has received a call's messages since a time, or 0 if that is unknown.
 
-    The call's next sign of life removes the mark. Return False if the call already has it.
+    The call's next activity removes the mark. Return False if the call already has it.
     """
     if _is_marked_unverified(call):
         return False

@@ -13,7 +13,7 @@ _MIN_AUDIBLE_PACKETS: Final = 5
 
 
 class Verdict(Enum):
-    """What the relay has done since the previous check."""
+    """The result of comparing the relay's packet counts with those of the previous check."""
 
     SENT = 1  # it has sent the audio of each audible party
     UNDECIDED = 2  # the next check tells

@@ -78,7 +78,7 @@ class RecordingOptions(NamedTuple):
 
 
 def record_to(request: ProxyRequest, options: RecordingOptions, headers: Mapping[str, str], is_required: bool) -> bool:
-    """Have a call recorded from its answer on, or from now on. This implements `Request.record_to`."""
+    """Request a recording of a new call or of a call in progress. This implements `Request.record_to`."""
     worker = request.worker
     state = options.build_state(worker.wall_ms)
     if (gateways := worker.features.get(Gateways)) is None:

@@ -1,4 +1,4 @@
-"""Who a recording's metadata says that the parties are."""
+"""Builds the participant entries of the SIPREC metadata."""
 
 from __future__ import annotations
 

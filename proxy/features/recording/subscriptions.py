@@ -28,7 +28,7 @@ _ANSWER_FLAGS: Final = ["allow-transcoding", "asymmetric"]
 
 
 class StreamRequest(NamedTuple):
-    """What the subscription to one party is to be like."""
+    """The parameters of the subscription to one party's audio."""
 
     source_tag: bytes
     source_sdp: bytes

@@ -87,7 +87,7 @@ def power_failure(pair: Pair) -> None:
 
 
 def slow_clusterer(pair: Pair) -> None:
-    """The workers go on while the clusterer is restarted, and the standby sees that."""
+    """The workers keep serving while the clusterer is restarted, and the standby sees that."""
     for absence_s in (0.05, 4):
         pair.first.kill_process(CLUSTERER)
         pair.expect_no_change(absence_s)

@@ -221,7 +221,7 @@ class RecordingOffice(Office):
         return sock
 
     def connect(self, kinds=("rtp", "rtp")) -> tuple[Session, Session]:
-        """Let Alice call Bob."""
+        """Set up a call from Alice to Bob."""
         alice, bob = map(self.phone, ("alice", "bob"), kinds)
         self._speakers = alice.dial("bob"), bob.call
         return self._speakers

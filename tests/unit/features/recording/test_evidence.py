@@ -1,4 +1,4 @@
-"""What the relay's packet counts prove, and what they do not. `finish` compares each CDR with the decoded audio."""
+"""Tests the use of the relay's packet counts as evidence. `finish` compares each CDR with the decoded audio."""
 
 from dataclasses import replace
 
