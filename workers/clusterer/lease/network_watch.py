@@ -36,6 +36,32 @@ class Probe(Protocol):
         """Abandon the pending probes."""
 
 
+class RemoteProbe:
+    """A probe whose responses count only while its target is another machine.
+
+    The target may be a floating address of another service, which keepalived moves to this very machine when it is cut
+    off. The machine then responds to its own probe.
+    """
+
+    def __init__(self, probe: Probe, route: KernelRoute, host: IpAddress) -> None:
+        self._probe = probe
+        self._route = route
+        self._host = host
+
+    def send(self, now: int) -> None:
+        """Start a probe."""
+        self._probe.send(now)
+
+    def collect(self) -> list[int]:
+        """Return the times of the probes to which another machine has responded since the last call."""
+        responses = self._probe.collect()
+        return responses if responses and targets.is_routed_through(self._route, self._host) else []
+
+    def close(self) -> None:
+        """Abandon the pending probes."""
+        self._probe.close()
+
+
 class NetworkWatch:
     """Feeds `connectivity`. `addresses` are SIP addresses on one interface, such as its IPv4 and IPv6 virtual IPs.
 
@@ -127,7 +153,7 @@ class NetworkWatch:
             for version, route in self._routes.items():
                 source = next((each for each in local_addresses if each.version == version), route.source_address)
                 chosen = targets.list_gateways(config, route) + targets.list_other_neighbours(route, nodes)
-                self._last_resort_probes += (OptionsProbe(*target, source) for target in chosen)
+                self._last_resort_probes += (RemoteProbe(OptionsProbe(*x, source), route, x.host) for x in chosen)
         return self._last_resort_probes
 
     def _check_routes(self, now: int) -> None:
@@ -151,15 +177,22 @@ class NetworkWatch:
         for probes in (self._link_probes, self._usual_probes, self._name_server_probes, self._address_probes):
             _close(probes)
         for version, route in self._routes.items():
-            interface, source = route.interface_index, route.source_address
-            hosts = targets.list_configured_hosts(config, route)
             if route.router:
-                self._link_probes.append(ArpProbe(interface, route.router))
-                hosts.insert(0, targets.Target(route.router, DISCARD_PORT))
-            self._usual_probes += (TcpProbe(interface, *target, source) for target in hosts)
-            self._name_server_probes += (DnsProbe(*each, source) for each in targets.list_name_servers(config, route))
+                self._link_probes.append(ArpProbe(route.interface_index, route.router))
+            hosts = targets.list_configured_hosts(config, route)
             virtual_ip = next(each for each in self._addresses if each.version == version)
-            self._address_probes += (TcpProbe(interface, *target, virtual_ip) for target in hosts)
+            self._usual_probes += _open_tcp_probes(route, hosts, route.source_address)
+            self._address_probes += _open_tcp_probes(route, hosts, virtual_ip)
+            for server in targets.list_name_servers(config, route):
+                probe = DnsProbe(*server, route.source_address)
+                self._name_server_probes.append(RemoteProbe(probe, route, server.host))
+
+
+def _open_tcp_probes(route: KernelRoute, hosts: list[targets.Target], source: IpAddress | None) -> list[Probe]:
+    """Return the probes of the router and of the configured hosts."""
+    interface = route.interface_index
+    probes: list[Probe] = [TcpProbe(interface, route.router, DISCARD_PORT, source)] if route.router else []
+    return probes + [RemoteProbe(TcpProbe(interface, *each, source), route, each.host) for each in hosts]
 
 
 def _collect(probes: list[Probe]) -> list[int]:

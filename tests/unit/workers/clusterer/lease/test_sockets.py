@@ -11,6 +11,7 @@ import pytest
 
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceNetwork, NamespacesNotPermitted
 from loadtests.nodes.servers import wait_until
+from workers.clusterer.lease.network_watch import RemoteProbe
 from workers.clusterer.lease.sockets import ArpProbe, DnsProbe, OptionsProbe, TcpProbe
 from workers.clusterer.lease.targets import find_route_to_phones, is_routed_through
 from workers.system.clocks import monotonic_ms
@@ -62,6 +63,17 @@ def test_probes_follow_the_link_and_only_arp_passes_the_routers_firewall(network
         subprocess.run(network.command_in_namespace(PHONES_NAMESPACE, ["nft", rules]), check=True)
         tcp.collect()
         assert (responds(arp, 10), responds(tcp, 0.2)) == (True, False)
+
+
+def test_response_from_an_address_that_has_moved_to_this_machine_does_not_count(network):
+    route, floating_ip = find_route_to_phones(VIRTUAL_IP), ip_address("10.77.0.11")
+    network.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{floating_ip}/24", "dev", "br0")
+    options = OptionsProbe(floating_ip, 5060, route.source_address)
+    with closing(RemoteProbe(options, route, floating_ip)) as probe:
+        assert responds(probe, 10)
+        network.run_ip_command(1, "addr", "add", f"{floating_ip}/24", "dev", "eth0")
+        assert responds(options, 10)
+        assert not responds(probe, 0.2)
 
 
 def test_router_is_that_of_the_virtual_ips_network(network):
