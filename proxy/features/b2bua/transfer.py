@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
@@ -27,6 +27,7 @@ from proxy.dialog.bridge import (
     STEP_REINVITING_TARGET,
     STEP_REINVITING_TRANSFEREE,
     STEP_TRANSFER_FAILED,
+    CallPartyReference,
     TransfereeState,
     TransferRequest,
     TransferState,
@@ -73,9 +74,6 @@ from proxy.features.uac.sdp_path import RelayPath
 from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
 from proxy.sip.sdp_narrowing import with_codec_of
 
-if TYPE_CHECKING:
-    pass
-
 SDP_OFFER_TIMER_ID, WATCHDOG_TIMER_ID = range(2)  # timer IDs
 # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
 SDP_ANSWER_TIMEOUT_S: Final = 5.0
@@ -100,6 +98,8 @@ class Transfer(TransferorDialog):
         dialog, state = self.load_dialog_and_state()
         if result.outcome is not Outcome.ACCEPTED:
             self.fail(result.status_line)
+        elif self._is_bridged(result.callee):
+            return  # a peer has completed the transfer while this node was paused
         elif dialog is None or state is None or state.step in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
             self.leg(result.callee).hang_up(result.sdp)
         elif (target := self.leg(result.callee).party) is None or not target.dialog.is_live:
@@ -116,6 +116,12 @@ class Transfer(TransferorDialog):
             else:
                 self.leg(result.callee).hang_up()
                 self.fail(NOT_ACCEPTABLE)
+
+    def _is_bridged(self, target: CallPartyReference) -> bool:
+        """Return True if the transfer target is already connected to another call."""
+        party = self.leg(target).party
+        bridge = party.dialog.bridge if party is not None else None
+        return bridge is not None and bool(bridge.bridged_dialog_key) and bridge.callee_tag == target.callee_tag
 
     def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""

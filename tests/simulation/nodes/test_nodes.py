@@ -69,7 +69,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("31628 --faults=links --short", ""),
         ("31735 --faults=links --short", ""),
         ("31886 --faults=links --short", ""),
-        known_failure("31628", "dropped", "an anycast node resumes its transfer after a pause, although its peer has"),
+        ("31628", ""),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
