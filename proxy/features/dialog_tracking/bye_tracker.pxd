@@ -16,7 +16,8 @@ cdef Py_ssize_t _MAX_PENDING_BYES
 cdef class ByeTracker:
     cdef WorkerContext worker
     cdef public object sender, on_bridged_call_ended
-    cdef dict _pending_byes
+    cdef dict _pending_byes, _gateway_bye_times
+    cdef date_bye(self, Dialog dialog, bint is_sender_verified)
     cdef remember_pending_bye(self, Dialog dialog)
     @cython.locals(dialog=Dialog, has_gateway=bint, has_arrived=bint)
     cdef on_forwarded_bye_result(self, ForwardingState bye, int status, Branch branch)

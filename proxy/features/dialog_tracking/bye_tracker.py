@@ -35,6 +35,17 @@ class ByeTracker:
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
         self._pending_byes: dict[bytes, float] = {}  # arrival times by dialog key, oldest first
+        self._gateway_bye_times: dict[bytes, int] = {}  # the Unix ms of the gateways' pending BYEs, likewise
+
+    def date_bye(self, dialog: Dialog, is_sender_verified: bool) -> None:
+        """Give a BYE that crosses the gateway's the time of that one, because the gateway has stopped billing then."""
+        gateway_bye_ms = self._gateway_bye_times.get(dialog.key, 0)
+        if gateway_bye_ms > dialog.answered_ms > 0 and len(dialog.callees) == 1:
+            dialog.bye_received_ms = min(dialog.bye_received_ms, gateway_bye_ms)
+        elif is_sender_verified and dialog.sender().is_gateway() and dialog.sender().is_confirmed:
+            if len(self._gateway_bye_times) >= _MAX_PENDING_BYES:
+                del self._gateway_bye_times[next(iter(self._gateway_bye_times))]
+            self._gateway_bye_times[dialog.key] = dialog.bye_received_ms
 
     def remember_pending_bye(self, dialog: Dialog) -> None:
         """Let a BYE take precedence over failed pings, unless its leg is not connected and so cannot end the call."""
@@ -78,6 +89,7 @@ class ByeTracker:
         if not dialog.has_gateway():
             self._apply_bye_status(dialog, cseq, status)
             return
+        self._gateway_bye_times.pop(dialog.key, None)
         recipient = dialog.recipient()
         if not recipient.answered_at_ms:
             dialog.reload()  # the 2xx may have crossed the BYE

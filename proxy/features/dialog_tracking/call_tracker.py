@@ -170,6 +170,8 @@ class CallTracker(DialogObserver):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
+            if has_gateway and dialog.has_leg():
+                self.byes.date_bye(dialog, not forwarding_state.is_sender_unverified)
             # A request of this server may follow. It must not reuse this CSeq, nor change the shift that a
             # retransmission gets after a crash. CSeq 0 may need a number of its own.
             if dialog.has_bridge_state() or forwarding_state.message.cseq == 0 or _has_own_requests(dialog):

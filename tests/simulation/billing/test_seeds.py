@@ -40,13 +40,8 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
 
 
 def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path) -> None:
-    for scenario in (*SCENARIOS[:30], Scenario.from_seed(68)):
+    for scenario in (*SCENARIOS[:30], Scenario.from_seed(68), Scenario.from_seed(50502)):
         assert Simulation(scenario._replace(has_replays=True), tmp_path).run() == [], scenario
-
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the CDR is 2 seconds too long after a trunk restarts")
-def test_seed_that_fails(tmp_path: Path) -> None:
-    assert Simulation(Scenario.from_seed(50502)._replace(has_replays=True), tmp_path).run() == []
 
 
 @pytest.mark.parametrize(
