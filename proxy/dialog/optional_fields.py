@@ -19,6 +19,7 @@ class MergeRule(Enum):
     WITH_TRANSFER = 3  # if only the loser has seen the running transfer begin
     WITH_ANSWER_TIME = 4  # if the call gets the loser's answer time
     WITH_END_TIME = 5  # if the call ends by a BYE that only the loser has seen
+    EITHER = 6  # if only the loser has it
 
 
 MERGE_RULE_BY_FIELD: Final[dict[bytes, MergeRule]] = {}
@@ -75,6 +76,7 @@ SETUP_STATE_FIELD: Final = _declare(b"branches", MergeRule.WITH_2XX)
 FAILURE_RESPONSE_FIELD: Final = _declare(b"response")  # the failure response and its destination
 PENDING_CANCELS_FIELD: Final = _declare(b"cancels")  # the CANCELs of the branches that may still ring
 ANY_DIALOG_ID_FIELD: Final = _declare(b"any_did")  # set if the parties may use the Record-Route of a failed node
+ROUTED_TWICE_FIELD: Final = _declare(b"twice", MergeRule.EITHER)  # set if two nodes have each anchored the INVITE
 ADDRESS_CHANGES_FIELD: Final = _declare(b"readdressed")  # see reachability.py
 # since when pings to the callee and to the caller have been undeliverable
 UNREACHABLE_FIELD: Final = _declare(b"unreachable")
@@ -108,5 +110,5 @@ EARLY_MOVE_FIELD: Final = _declare(b"early_move")  # the INVITE whose SDP answer
 MEDIA_SUMMARY_FIELD: Final = _declare(b"moved")  # the moves, as the history shows them
 MEDIA_STATS_FIELD: Final = _declare(b"heard")  # JSON, as `media` in the CDR
 NAT_MAPPINGS_FIELD: Final = _declare(b"rtp_sources")  # the addresses from which the parties' RTP came
-_declare(b"siprec")  # see recording.py
-_declare(b"recorder")  # in the record of a dialog with a recorder
+RECORDING_FIELD: Final = _declare(b"siprec")  # see recording.py
+RECORDER_FIELD: Final = _declare(b"recorder")  # in the record of a dialog with a recorder

@@ -10,9 +10,9 @@ import orjson
 
 from proxy.dialog.bridge import SerializableDialogData
 from proxy.dialog.layout import FLAG_RECORDED
+from proxy.dialog.optional_fields import RECORDING_FIELD
 from proxy.dialog.view import DialogView
 
-_FIELD: Final = b"siprec"
 # The history is written as soon as a call ends, which is before the recorder confirms the last second.
 _MAX_AWAITED_CONFIRMATION_MS: Final = 2_000
 
@@ -93,7 +93,7 @@ class RecordingState(SerializableDialogData):
 def load_recording(call: DialogView) -> RecordingState | None:
     """Return a copy of the state of a call's recording; None if the policy has asked for none."""
     try:
-        return RecordingState.decode(call.get_optional_field(_FIELD)) if call.has_flag(FLAG_RECORDED) else None
+        return RecordingState.decode(call.get_optional_field(RECORDING_FIELD)) if call.has_flag(FLAG_RECORDED) else None
     except ValueError:
         return None
 
@@ -101,7 +101,7 @@ def load_recording(call: DialogView) -> RecordingState | None:
 def put_recording(call: DialogView, state: RecordingState) -> bool:
     """Assign the state of a call's recording, as part of a `Dialog.update`. Return False if nothing changes."""
     call.flags |= FLAG_RECORDED
-    return call.put_optional_field(_FIELD, state.encode())
+    return call.put_optional_field(RECORDING_FIELD, state.encode())
 
 
 def summarize_recording(call: DialogView, until_ms: int, awaited_ms: int = 0) -> dict[str, Any]:

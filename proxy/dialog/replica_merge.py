@@ -105,6 +105,7 @@ from proxy.dialog.optional_fields import (
     BRIDGE_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     MEDIA_MOVE_FIELD,
+    ROUTED_TWICE_FIELD,
     TRANSFER_COUNT_FIELD,
     TRANSFER_FIELD,
     MergeRule,
@@ -120,7 +121,7 @@ from proxy.dialog.record import (
     replace_leg_field,
 )
 from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
-from proxy.dialog.split_merge import compare_different_answers, with_observed_end
+from proxy.dialog.split_merge import compare_different_answers, is_late_answer, with_observed_end
 from proxy.dialog.states import PING_END_REASONS, DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.hash_functions import mix64
@@ -270,10 +271,13 @@ def _is_routed_by_two_nodes(first: bytes, second: bytes) -> bool:
 def displaces_unbilled_call(merged: bytes, previous: bytes) -> bool:
     """Return True if a merge replaces the record of an answered call that has no CDR yet by that of another call.
 
-    That happens if a caller repeats a Call-ID and tag at a node that has not received the first call.
+    That happens if a caller repeats a Call-ID and tag at a node that has not received the first call. It also
+    happens if that node has routed the same INVITE, and a phone answers there after the call has ended.
     """
     if not get_u64(previous, ANSWERED_MS_OFFSET) or cdr_write_status(previous):
         return False
+    if is_late_answer(merged, previous):
+        return True
     return not _is_same_call(merged, previous) and not _is_routed_by_two_nodes(merged, previous)
 
 
@@ -437,6 +441,17 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
             draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT
         )
     return _copy_fields(immutable_copy(draft), loser, MergeRule.WITH_END_TIME)
+
+
+def _mark_second_media_session(winner: bytes, loser: bytes) -> bytes:
+    """Return `winner`, marked if two nodes have each anchored its INVITE. The parties may use either session."""
+    if winner[LEG_COUNT_OFFSET] == 0 or get_u32(winner, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
+        return winner
+    if not get_u32(winner, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY or not _is_same_call(winner, loser):
+        return winner
+    if _is_routed_by_two_nodes(winner, loser) or read_optional_field_value(loser, ROUTED_TWICE_FIELD):
+        return copy_with_optional_field(winner, ROUTED_TWICE_FIELD, b"1")
+    return winner
 
 
 def _replace_inferred_end(winner: bytes, loser: bytes) -> bytes:
@@ -652,9 +667,9 @@ class DialogCodec(RecordCodec):
         beats an inferred one; then CDR progress and the version decide. If only the losing record
         has seen an ACK or BYE, that leg state is copied into the result.
         """
-        if _is_peer_record_newer(remote, local):
-            return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(remote, local), local)
-        return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(local, remote), remote)
+        winner, loser = (remote, local) if _is_peer_record_newer(remote, local) else (local, remote)
+        winner = _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(winner, loser), loser)
+        return _mark_second_media_session(winner, loser)
 
     def copy_without_expired_entries(
         self, record_data: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int

@@ -28,6 +28,20 @@ def compare_different_answers(first: bytes, second: bytes) -> int:
     return (first_rank > second_rank) - (first_rank < second_rank)
 
 
+def is_late_answer(record: bytes, ended: bytes) -> bool:
+    """Return True if a phone has answered in `record` after the caller had hung up the callee in the record `ended`.
+
+    A gateway's late answer does not count, because it must be billed for as long as it lasts.
+    """
+    legs, ended_legs = _find_answered_legs(record), _find_answered_legs(ended)
+    if not legs or not ended_legs or legs.keys() & ended_legs.keys():
+        return False
+    if any(record[leg + layout.LEG_FLAGS_OFFSET] & layout.LEG_FLAG_GATEWAY for leg in legs.values()):
+        return False
+    answered_ms = get_u64(record, layout.ANSWERED_MS_OFFSET)
+    return all(0 < _read_bye_ms(ended, leg) < answered_ms for leg in ended_legs.values())
+
+
 def _find_answered_legs(record: bytes) -> dict[bytes, int]:
     """Return the offset of each answered leg by its tag."""
     legs = map(leg_offset_at, range(record[layout.LEG_COUNT_OFFSET]))

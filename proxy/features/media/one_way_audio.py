@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
+from proxy.dialog.optional_fields import ROUTED_TWICE_FIELD
 from proxy.dialog.view import DialogView
 from proxy.features.media.quality import MIN_AUDIO_GAP_S, CallQualityStatsDict, decode_quality_stats, find_relay_parties
 from proxy.features.media.relays import NgResponse
@@ -23,9 +24,10 @@ def drop_unproven_silence(call: DialogView, stats: CallQualityStatsDict, is_fina
     """Return a session's statistics without the parties whose lack of packets proves nothing.
 
     A call that has moved may have lost the counts of its other sessions. So only its final session can show that a
-    party was silent, and only if it has carried the call for as long as any other gap in the audio must last.
+    party was silent, and only if it has carried the call for as long as any other gap in the audio must last. If two
+    nodes have each anchored the call, the parties may have used the other session.
     """
-    if is_final and not _has_just_moved(call):
+    if is_final and not _has_just_moved(call) and not call.get_optional_field(ROUTED_TWICE_FIELD):
         return stats
     return {name: sent for name, sent in stats.items() if sent["packets"]}
 

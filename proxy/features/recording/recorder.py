@@ -12,6 +12,7 @@ from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.dialog.bridge import CallPartyReference, SerializableDialogData
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_RECORDER_LEG
+from proxy.dialog.optional_fields import RECORDER_FIELD
 from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording
 from proxy.dialog.states import EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -38,7 +39,6 @@ _INVITE: Final = (
     b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, UPDATE\r\n%(headers)b"
     b"Content-Type: %(type)b\r\nContent-Length: %(length)d\r\n\r\n%(body)b"
 )
-_FIELD: Final = b"recorder"
 _RETRY_DELAYS_MS: Final = (1_000, 2_000, 4_000, 8_000, 16_000, 30_000)  # after each round through all recorders
 # After those rounds, for recorders that accept a call and drop it again. Each attempt takes four of the relay's ports,
 # which versions before 14.1 free only at the end of the call.
@@ -61,11 +61,11 @@ class RecorderSession(SerializableDialogData):
     @classmethod
     def load(cls, dialog: DialogView) -> RecorderSession:
         """Return a copy of the state in the record of a recorder's dialog."""
-        return cls.decode(dialog.get_optional_field(_FIELD))
+        return cls.decode(dialog.get_optional_field(RECORDER_FIELD))
 
     def store(self, dialog: Dialog) -> bool:
         """Store the state. Return False if the write has failed."""
-        dialog.update(Dialog.put_optional_field, _FIELD, self.encode())
+        dialog.update(Dialog.put_optional_field, RECORDER_FIELD, self.encode())
         return not dialog.commit_failed
 
 

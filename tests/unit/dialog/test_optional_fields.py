@@ -51,4 +51,4 @@ def test_no_module_has_its_own_name_for_a_field():
     texts = {path: path.read_text() for top in ("proxy", "workers") for path in (PROJECT_ROOT / top).rglob("*.py")}
     users = {path: text for path, text in texts.items() if any(name in text for name in ACCESSORS)}
     found = {(path.name, name) for path, text in users.items() for name in list_own_names(ast.parse(text))}
-    assert found == {("recording.py", b"siprec"), ("recorder.py", b"recorder")}
+    assert found == set()
