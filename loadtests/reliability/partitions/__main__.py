@@ -13,7 +13,9 @@ split: the same, with a witness. Without one, both nodes serve, and the harm to 
 active: no established call may be dropped, or be silent for more than 2.5 s. A lossy link makes the audio
     choppy until the node hands over, so there the limit applies to each gap. Requests during the fault may fail.
 switch: the same, but silence is counted from the end of the outage.
-rack: a node fails together with the router, whose backup needs 3 s. The same, with a limit of 15 s.
+rack: a node fails together with the router, whose backup needs 3 s. The same, with a limit of 15 s. That limit
+    for two faults also applies if the witness fails together with the active node, and the router responds only to ARP
+    or has spent its ICMP rate limit on other packets.
 
 The same limits apply to the time in which the virtual IP does not respond (`gap_s`). As a control, plain keepalived
 moves a second address between the same machines (`plain_keepalived_gap_s`).
@@ -101,6 +103,7 @@ class Trial:
     fault: str
     seconds: int
     active_node: int
+    is_double_fault: bool
     started_at: float = 0.0
     healed_at: float = 0.0
     ended_at: float = 0.0
@@ -115,7 +118,7 @@ class Trial:
     @property
     def max_silence_s(self) -> float:
         """The limit for the gaps in the service and in the audio after `reachable_at`."""
-        return _MAX_SILENCE_AFTER_TWO_FAULTS_S if self.target == "rack" else _MAX_SILENCE_S
+        return _MAX_SILENCE_AFTER_TWO_FAULTS_S if self.is_double_fault else _MAX_SILENCE_S
 
 
 def _list_trials(target: str, args: argparse.Namespace) -> list[Trial]:
@@ -124,7 +127,12 @@ def _list_trials(target: str, args: argparse.Namespace) -> list[Trial]:
     if args.network != "office":
         names = [name for name in names if name != "office-switch"]
     choices = product(names, map(int, args.seconds.split(",")), map(int, args.active.split(",")))
-    trials = [Trial(target, *choice) for choice in choices]
+    # Where only the witness gives round trips, its loss looks to the standby like a fault of its own firewall.
+    needs_witness = args.witness and args.network in ("arp-only-router", "rejecting-router")
+    trials = [
+        Trial(target, name, seconds, node, target == "rack" or (needs_witness and name == "hypervisor"))
+        for name, seconds, node in choices
+    ]
     return trials if target == "active" else sorted(trials, key=lambda trial: trial.active_node)
 
 

@@ -52,7 +52,12 @@ from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
 from proxy.features.uac.late_answers import LateAnswers
 from proxy.features.uac.leg import Legs
-from proxy.features.uac.missed_pings import is_grace_period_over, is_heard_from_since, note_missed_ping
+from proxy.features.uac.missed_pings import (
+    has_missed_pings_across_failovers,
+    is_grace_period_over,
+    is_heard_from_since,
+    note_missed_ping,
+)
 from proxy.features.uac.repeated_pings import PingRepeater
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.transaction.layer import Transaction
@@ -291,6 +296,8 @@ class InDialogSender(ByeSender):
             return
         if not has_timed_out:
             note_missed_ping(party, sent_at_ms // 1_000)
+            if has_missed_pings_across_failovers(self.worker, party):
+                self._on_ping_result(reference, reason, sent_epoch, STATUS_TIMEOUT, sent_at_ms)
         elif not party.is_in_call or is_heard_from_since(self.worker, party, sent_at_ms):
             return
         elif is_grace_period_over(party):
@@ -314,13 +321,15 @@ class InDialogSender(ByeSender):
 
         party.update_or_retry(schedule_retry)
 
-    def _on_ping_result(self, party: CallPartyReference, reason: EndReason, sent_epoch: int, status: int) -> None:
+    def _on_ping_result(
+        self, party: CallPartyReference, reason: EndReason, sent_epoch: int, status: int, sent_at_ms: int = 0
+    ) -> None:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
         `sent_epoch` detects a failover since the ping was sent. It is the value that the epoch of
         the call's sharing tag had then; the epoch changes whenever another node becomes active for
         the call. After a failover the result is ignored, because that node may have received the
-        response.
+        response. `sent_at_ms` is 0 for a ping that was sent one transaction timeout ago.
         """
         key, to_caller = party.dialog_key, party.is_caller
         dialog = self.load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
@@ -335,8 +344,8 @@ class InDialogSender(ByeSender):
         if dialog.sharing_tag_epoch() != sent_epoch:
             return
         if status != STATUS_NO_SUCH_DIALOG:
-            sent_at_ms = store.wall_ms - int(self.worker.transaction_layer.transaction_timeout_s * 1_000)
-            if not store.may_trust_silence(dialog.sharing_tag, sent_at_ms):
+            timeout_ms = int(self.worker.transaction_layer.transaction_timeout_s * 1_000)
+            if not store.may_trust_silence(dialog.sharing_tag, sent_at_ms or store.wall_ms - timeout_ms):
                 return  # the peer may have received the response
         elif store.may_lack_peer_changes() and not self._on_481_while_peer_unreachable(dialog, to_caller):
             return  # the peer may know why the dialog is gone

@@ -29,3 +29,16 @@ def is_grace_period_over(party: Party) -> bool:
     store = party.dialog.store
     unreachable_s = store.wall - (read_unreachable_since(party) or store.wall)
     return unreachable_s + 1 >= store.rules.timer_settings.reconnect_grace_s  # the first ping may have been late
+
+
+def has_missed_pings_across_failovers(worker: WorkerContext, party: Party) -> bool:
+    """Return True if a party has been silent for its grace period and a further ping timeout.
+
+    A timeout would have ended the call by then, unless failovers have kept interrupting the pings.
+    """
+    since = read_unreachable_since(party)
+    timeout_s = worker.transaction_layer.transaction_timeout_s
+    limit_s = max(party.dialog.store.rules.timer_settings.reconnect_grace_s, timeout_s) + timeout_s
+    if not since or worker.wall < since + limit_s:
+        return False
+    return party.is_in_call and not is_heard_from_since(worker, party, since * 1_000)

@@ -135,6 +135,11 @@ def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_dead_call_ends_although_no_ping_outlasts_a_failover(simulate):
+    result = simulate(module="repeated_failovers")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_invite_that_both_nodes_route_in_a_split_brain_has_one_cdr(simulate):
     result = simulate(*sized(["--faults=return-early"], full=[]), module="double_invite")
     assert result.returncode == 0, result.stdout + result.stderr

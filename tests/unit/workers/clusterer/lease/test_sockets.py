@@ -65,6 +65,15 @@ def test_probes_follow_the_link_and_only_arp_passes_the_routers_firewall(network
         assert (responds(arp, 10), responds(tcp, 0.2)) == (True, False)
 
 
+@pytest.mark.skipif(not shutil.which("nft"), reason="nftables is not installed")
+def test_rejection_by_icmp_is_a_response(network):
+    rules = "table ip router { chain input { type filter hook input priority 0; reject; }; }"
+    subprocess.run(network.command_in_namespace(PHONES_NAMESPACE, ["nft", rules]), check=True)
+    route = find_route_to_phones(VIRTUAL_IP)
+    with closing(TcpProbe(route.interface_index, ROUTER, 9, route.source_address)) as tcp:
+        assert responds(tcp, 10)
+
+
 def test_response_from_an_address_that_has_moved_to_this_machine_does_not_count(network):
     route, floating_ip = find_route_to_phones(VIRTUAL_IP), ip_address("10.77.0.11")
     network.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{floating_ip}/24", "dev", "br0")
