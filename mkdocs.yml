@@ -100,6 +100,7 @@ nav:
       - Clustering: cluster.md
       - Changing the configuration: apply.md
       - What survives which failure: ha-failover.md
+      - While a peer is unreachable: ha-split-brain.md
       - Media relays: ha-media.md
       - Virtual IP: ha-virtual-ip.md
       - Shared database: ha-shared-database.md
