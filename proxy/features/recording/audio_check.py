@@ -19,7 +19,7 @@ class Verdict(Enum):
     UNDECIDED = 2  # the next check tells
     UNKNOWN = 3  # it has not responded
     NO_AUDIO = 4  # it has got nothing from either party, although the call is not on hold
-    NOT_SENT = 5  # it has lost the session, or the recorder does not take the stream of an audible party
+    NOT_SENT = 5  # it has lost the session, or an audible stream is not among those that the recorder takes
     BROKEN = 6  # a subscription does not work
 
 
@@ -29,6 +29,7 @@ class StreamCounts(NamedTuple):
     received: int = 0
     sent: int | None = 0  # None with rtpengine 10.5, which does not count them
     has_destination: bool = False
+    received_elsewhere: int = 0  # in the party's other audio streams, which the subscription does not copy
 
 
 def read_counts(response: Any, tag: bytes) -> StreamCounts | None:
@@ -36,16 +37,18 @@ def read_counts(response: Any, tag: bytes) -> StreamCounts | None:
     try:
         leg = response[b"tags"][tag]
         source = response[b"tags"][leg[b"subscriptions"][0][b"tag"]]
-        own_media, source_media = (
-            next(media for media in each[b"medias"] if media[b"type"] == b"audio") for each in (leg, source)
+        own_media = next(media for media in leg[b"medias"] if media[b"type"] == b"audio")
+        received, *others = (
+            int(media[b"streams"][0][b"stats"][b"packets"]) for media in source[b"medias"] if media[b"type"] == b"audio"
         )
         stream = own_media[b"streams"][0]
         endpoint = stream.get(b"endpoint") or {}
         has_address = bool(endpoint.get(b"port")) and endpoint[b"address"] not in (b"0.0.0.0", b"::")
         return StreamCounts(
-            int(source_media[b"streams"][0][b"stats"][b"packets"]),
+            received,
             int(stream[b"stats_out"][b"packets"]) if b"stats_out" in stream else None,
             has_address and b"send" in own_media[b"flags"],
+            sum(others),
         )
     except (AttributeError, LookupError, StopIteration, TypeError, ValueError):
         return None
@@ -81,6 +84,11 @@ class AudioCheck:
         previous, self._previous = self._previous, counts
         if previous is None:
             return Verdict.UNDECIDED
+        if any(
+            now.received_elsewhere - before.received_elsewhere >= _MIN_AUDIBLE_PACKETS
+            for now, before in zip(counts, previous, strict=True)
+        ):
+            return Verdict.NOT_SENT
         received = [now.received - before.received for now, before in zip(counts, previous, strict=True)]
         was_quiet, self._was_quiet = self._was_quiet, all(senders) and not any(received)
         if self._was_quiet:

@@ -19,7 +19,12 @@ from proxy.features.gateways.failover import Gateways, has_free_channel
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session
 from proxy.features.recording.metadata import derive_id
 from proxy.features.recording.participants import encode_participant
-from proxy.features.recording.recorded_call import RecordedCall, list_conversation, update_recording
+from proxy.features.recording.recorded_call import (
+    RecordedCall,
+    is_srtp_passed_through,
+    list_conversation,
+    update_recording,
+)
 from proxy.features.recording.recorder import load_recorder_session
 from proxy.features.recording.recordings import Recordings
 from proxy.features.recording.step import is_subscribed
@@ -172,7 +177,8 @@ def start_recording(tracker: DialogTracker, call: Dialog, state: RecordingState)
     """Store a recording for a call in progress, unless it has one at the same recorders. The step must follow.
 
     Raises:
-        CannotRecord: The call has ended, is not anchored or has other recorders, or the write has failed.
+        CannotRecord: The call has ended, is not anchored, has other recorders or could lose its audio; or the write
+            has failed.
     """
     calls = list_conversation(tracker, call) if call.is_live else []
     if gateway_sets := [each.gateway_set for each in filter(None, map(load_recording, calls))]:
@@ -181,6 +187,11 @@ def start_recording(tracker: DialogTracker, call: Dialog, state: RecordingState)
         return
     if not any(map(is_media_anchored, calls)):
         raise CannotRecord("The call is not anchored at a media relay" if calls else "The call has ended")
+    if any(each.answered_ms and is_srtp_passed_through(load_media_session(each)) for each in calls):
+        raise CannotRecord(
+            "The relay passes this call's SRTP through, and a recording that starts now could silence it. "
+            "Let the policy start the recording with the INVITE and pause it"
+        )
 
     def put(record: Dialog) -> bool:
         started_ms = state.requested_ms if record.answered_ms else 0

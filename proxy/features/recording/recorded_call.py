@@ -18,12 +18,17 @@ from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.move_state import MoveState, load_move
 from proxy.features.media.profiles import profile_of_sdp
+from proxy.features.media.session import MediaSession
 from proxy.features.recording.metadata import build_metadata_part
 from proxy.features.recording.participants import describe_party
-from proxy.features.recording.sdp import find_address, list_keys, list_suites
+from proxy.features.recording.sdp import find_address, find_first_codec, list_keys, list_suites
 from proxy.sip.sdp import parse_sdp
 
 _AUDIO_LINE: Final = re.compile(rb"m=audio [1-9]")
+# The codecs that Debian's rtpengine converts in every version. It has no command that lists them.
+_DECODABLE_CODECS: Final = frozenset(
+    {"PCMA", "PCMU", "G722", "G723", "G729", "G729A", "GSM", "ILBC", "OPUS", "SPEEX", "AMR", "AMR-WB"}
+)
 
 
 def digest(*parts: bytes) -> bytes:
@@ -152,6 +157,11 @@ class RecordedCall:
         return any(profile.is_encrypted for profile in filter(None, map(profile_of_sdp, self._list_sdps())))
 
     @property
+    def has_undecodable_codec(self) -> bool:
+        """True if the parties use a codec that the relay would pass to the recorder without converting it to G.711."""
+        return not _is_decodable(self.session.sdp_from(self.session.answerer_tag))
+
+    @property
     def secret_keys(self) -> set[bytes]:
         """The SRTP keys between the parties and the relays."""
         return list_keys(self._list_sdps())
@@ -161,6 +171,22 @@ class RecordedCall:
         participants = [describe_party(party, self.state.gateway_set) for party in self.parties]
         start_ms = self.state.started_ms or self.call.answered_ms
         return build_metadata_part(self.state.session_id, self.call.call_id, start_ms, *participants)
+
+
+def is_srtp_passed_through(session: MediaSession) -> bool:
+    """Return True if both parties use SDES with each other's keys, so that the relay does not decrypt their packets.
+
+    It then does not count the wraps of their sequence numbers either. If a subscription makes it decrypt and encrypt
+    after a wrap, it uses the wrong rollover counter (RFC 3711 §3.3.1), and neither party can decrypt any more.
+    """
+    answer = session.sdp_by_tag.get(session.answerer_tag)
+    return answer is not None and not list_keys([answer.received_sdp]).isdisjoint(list_keys([answer.rewritten_sdp]))
+
+
+@lru_cache(maxsize=4_096)  # each check of a call needs it
+def _is_decodable(answer: bytes) -> bool:
+    codec = find_first_codec(answer).upper()
+    return not codec or codec in _DECODABLE_CODECS
 
 
 @lru_cache(maxsize=4_096)  # each check of a call needs it

@@ -190,6 +190,8 @@ class Recorder:
             session.agreed_digest = digest(session.own_sdp, metadata)
         if call is None or state is None:
             self._legs.end_own_call(key)
+        elif is_usable and is_initial and self._may_find_better_recorder(state, session):
+            self.give_up(call, state, session.name, "it does not take both streams")
         elif found is None or not is_usable or not session.store(found[1]):
             cause = (
                 "its answer is unusable" if result.outcome is Outcome.ACCEPTED else result.status_line.decode("latin-1")
@@ -203,6 +205,12 @@ class Recorder:
             self._get_check(found[0]).on_response(self._worker.wall_ms)
         self._on_change()
 
+    def _may_find_better_recorder(self, state: RecordingState, session: RecorderSession) -> bool:
+        """Return True if a new recorder leaves a gap for which the call would be ended, and another can be tried."""
+        if not state.max_gap_ms or not sdp.list_unsent_streams(session.recorder_sdp):
+            return False
+        return bool(self._set.list_candidates(state, session.name))
+
     def _load(self, leg_key: bytes) -> tuple[Dialog | None, RecordingState | None]:
         """Return the call and its recording, unless that has ended or has another recorder."""
         call = self._legs.tracker.get_dialog(self._key)
@@ -214,9 +222,17 @@ class Recorder:
     def ping(self, state: RecordingState) -> None:
         """Ask the recorder whether it still has the session."""
         found, session = self._find_leg(state.leg_key), self.load_session(state)
-        if found is not None and session is not None and self._get_check(found[0]).run():
-            session.agreed_digest = b""  # so that the step sends a re-INVITE
-            session.store(found[1])
+        if found is not None and session is not None:
+            self._get_check(found[0]).run()
+
+    def refresh_if_due(self, state: RecordingState) -> None:
+        """Have the step send a re-INVITE, if pings do not show that the recorder still has the session."""
+        if self._check is None or not self._check.needs_refresh:
+            return
+        found, session = self._find_leg(state.leg_key), self.load_session(state)
+        if found is not None and session is not None:
+            session.agreed_digest = b""
+            self._check.needs_refresh = not session.store(found[1])
 
     @property
     def stalls_at_ms(self) -> int:

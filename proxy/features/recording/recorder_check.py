@@ -48,6 +48,7 @@ class RecorderCheck:
         self._next_refresh_ms = 0
         self._failed_pings = 0
         self.has_lost_session = False
+        self.needs_refresh = False  # a re-INVITE is due; the caller sends it, and resets this
 
     @property
     def silent_ms(self) -> int:
@@ -64,13 +65,13 @@ class RecorderCheck:
         """True if the recorder's port is closed, or something else responds in its place."""
         return self._failed_pings >= _MAX_FAILED_PINGS
 
-    def run(self) -> bool:
-        """Do one check. Return True if the recorder is to get a re-INVITE, because it accepts no OPTIONS."""
+    def run(self) -> None:
+        """Do one check."""
         now_ms = self._worker.wall_ms
         is_overdue = self._report_if_overdue()
         # A ping that overtook a lost re-INVITE would have the recorder reject its retransmission (RFC 3261 §12.2.2).
         if self.leg.state is LegState.PENDING:
-            return False
+            return
         if self._accepts_pings:
             if is_overdue and not self.stalls_at_ms:
                 # The timeout starts now, because this worker may have been too busy to read the first response.
@@ -78,13 +79,10 @@ class RecorderCheck:
                 self.stalls_at_ms = max(now_ms + _SECOND_PING_TIMEOUT_MS, usual_until_ms)
             self.on_request_sent()
             self._ping()
-            return False
-        if now_ms < self._next_refresh_ms:
-            return False
-        needs_refresh = self._next_refresh_ms > 0
-        self._next_refresh_ms = now_ms + (_REFRESH_INTERVAL_MS if needs_refresh else _OVERDUE_MS)
-        self._ping()
-        return needs_refresh
+        elif now_ms >= self._next_refresh_ms:
+            self.needs_refresh = self._next_refresh_ms > 0
+            self._next_refresh_ms = now_ms + (_REFRESH_INTERVAL_MS if self.needs_refresh else _OVERDUE_MS)
+            self._ping()
 
     def _ping(self) -> None:
         """Send a new ping, because the growing intervals between retransmissions would miss a recorder's return."""
@@ -102,10 +100,14 @@ class RecorderCheck:
 
     def _on_ping_status(self, sent_at_ms: int, status: int) -> None:
         if 200 <= status < 300:
+            may_have_restarted = self._accepts_pings and self._has_missed_ping(sent_at_ms)
             self._accepts_pings = True
             self._forget_pings(sent_at_ms)
             self._response_times_ms.append(self._worker.wall_ms - sent_at_ms)
-            self.on_response(sent_at_ms)
+            if may_have_restarted:
+                self._ask_by_reinvite()
+            else:
+                self.on_response(sent_at_ms)
         elif status == _STATUS_NO_SUCH_DIALOG:
             self.has_lost_session = True
             self._on_change()
@@ -113,6 +115,23 @@ class RecorderCheck:
             self._failed_pings += 1
             if self._failed_pings == _MAX_FAILED_PINGS:
                 self._on_change()
+
+    def _has_missed_ping(self, sent_at_ms: int) -> bool:
+        """Return True if a ping before the one of this time has failed, or is overdue and has had no response."""
+        is_earlier_ping_pending = bool(self._pending_pings) and self._pending_pings[0].sent_at_ms < sent_at_ms
+        return self._failed_pings > 0 or is_earlier_ping_pending or self._worker.wall_ms - sent_at_ms > self._usual_ms
+
+    @property
+    def _usual_ms(self) -> int:
+        """The response time beyond which the recorder has probably missed the first transmissions of a ping."""
+        return max(_OVERDUE_MS, 2 * max(self._response_times_ms))
+
+    def _ask_by_reinvite(self) -> None:
+        """Take no evidence from a ping after a silence, because some recorders accept any OPTIONS after a restart."""
+        self._report_if_overdue()
+        self._waiting_since_ms = self._failed_pings = self.stalls_at_ms = 0
+        self.needs_refresh = True
+        self._on_change()
 
     def on_request_sent(self) -> None:
         """Note that the recorder owes a response."""

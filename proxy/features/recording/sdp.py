@@ -31,9 +31,9 @@ _STREAM_COUNT: Final = 2
 _REJECTED_SECTION: Final = b"m=audio 0 RTP/AVP 0\r\n"
 
 
-def list_keys(sdps: Iterable[bytes]) -> set[bytes]:
-    """Return the SDES keys in some SDPs."""
-    return {key for sdp in sdps for _, _, key in _CRYPTO_LINE.findall(sdp)}
+def list_keys(sdps: Iterable[bytes], ignored_suites: Sequence[bytes] = ()) -> set[bytes]:
+    """Return the SDES keys in some SDPs, except those of some crypto suites."""
+    return {key for sdp in sdps for _, suite, key in _CRYPTO_LINE.findall(sdp) if suite not in ignored_suites}
 
 
 def list_suites(sdp: bytes) -> list[bytes]:

@@ -17,7 +17,7 @@ from proxy.features.recording import sdp
 from proxy.features.recording.accounts import Accounts
 from proxy.features.recording.audio_check import AudioCheck, Verdict
 from proxy.features.recording.network import find_family, select_network
-from proxy.features.recording.recorded_call import RecordedCall, digest, update_recording
+from proxy.features.recording.recorded_call import RecordedCall, digest, is_srtp_passed_through, update_recording
 from proxy.features.recording.recorder import Recorder, RecorderSession
 from proxy.features.recording.recorder_check import CHECK_INTERVAL_MS, CHECK_TOLERANCE_MS
 from proxy.features.recording.subscriptions import StreamRequest, Subscriptions
@@ -65,7 +65,8 @@ class RecordingStep:
         self._ignored_families: set[tuple[tuple[bytes, bytes], str]] = set()
         self._repair_count = 0  # since the subscriptions last worked
         self._next_repair_ms = 0
-        self._has_warned = False
+        self._logged_warnings: set[str] = set()
+        self._decrypted_sources: object = None  # the relay session and the tags for which `keep_decrypting` has run
 
     def _load(self) -> RecordedCall | None:
         call = self._legs.client.load_owned_dialog(self._key)
@@ -83,6 +84,7 @@ class RecordingStep:
         has_failed = self.recorder.give_up_if_failed(recorded.call, recorded.state)
         if not has_failed and self._worker.wall_ms >= self._next_check_ms - CHECK_TOLERANCE_MS:
             self._check(recorded)
+        self.recorder.refresh_if_due(recorded.state)
         inputs = self._list_inputs(recorded)
         if has_failed or inputs != self._settled_inputs or recorded.is_changing:
             self._share_with_bridged_call(recorded)
@@ -119,16 +121,20 @@ class RecordingStep:
             return False
         if recorded.is_idle:
             self.recorder.hang_up(call, state)
-            return True
+            return await self._keep_decrypting(recorded)
         if recorded.is_paused:
             if (session := self.recorder.load_session(state)) is not None:
                 self.recorder.agree_on(call, state, sdp.as_inactive(session.own_sdp), recorded.build_metadata())
-            return True
-        if not recorded.session.relay_name and not self._has_warned:
-            self._has_warned = True
-            self._worker.log.warning("cannot record a call without anchor_media()", call_id=call.call_id)
+            return await self._keep_decrypting(recorded)
+        if not recorded.session.relay_name:
+            self._warn_once("cannot record a call without anchor_media()", call)
         is_exchange_pending = not recorded.session.answerer_tag
         return recorded.is_moving or is_exchange_pending or not recorded.source_tags or await self._subscribe(recorded)
+
+    def _warn_once(self, event: str, call: Dialog) -> None:
+        if event not in self._logged_warnings:
+            self._logged_warnings.add(event)
+            self._worker.log.warning(event, call_id=call.call_id)
 
     def _enter_wanted_phase(self, recorded: RecordedCall) -> bool:
         """Book a pause, its end, or the lack of subscriptions. Return False if the write has failed."""
@@ -177,6 +183,9 @@ class RecordingStep:
         state = recorded.state
         has_moved = recorded.relay_session != (state.relay_name, state.relay_call_id)
         verdict = check.judge(responses, recorded.sending_ends, state.unsent_streams, has_moved)
+        if verdict is Verdict.SENT and recorded.has_undecodable_codec:
+            verdict = Verdict.NOT_SENT
+            self._warn_once("media relay cannot convert the call's codec for the recorder", recorded.call)
         self._accounts.on_verdict(verdict, asked_at_ms)
         if verdict is Verdict.SENT:
             self._repair_count = 0
@@ -240,6 +249,27 @@ class RecordingStep:
 
         return update_recording(recorded.call, forget)
 
+    async def _keep_decrypting(self, recorded: RecordedCall) -> bool:
+        """Have the relay follow the parties' SRTP while no recorder is subscribed. Return False after a failure."""
+        sources = recorded.relay_session, recorded.source_tags
+        if sources == self._decrypted_sources or recorded.is_moving or not recorded.source_tags:
+            return True
+        if not is_srtp_passed_through(recorded.session):
+            return True
+        if not self._may_ask_relay(recorded):
+            return False
+        relay_name, relay_call_id = recorded.relay_session
+        subscriptions = self._subscriptions(replace(recorded.state, relay_name=relay_name, relay_call_id=relay_call_id))
+        streams = [
+            StreamRequest(tag, b"", recorded.list_unused_suites(end), "", "IP4", b"")
+            for tag, end in zip(recorded.source_tags, recorded.ends, strict=True)
+        ]
+        if not await subscriptions.keep_decrypting(streams):
+            self._note_relay_failure(recorded)
+            return False
+        self._decrypted_sources = sources
+        return True
+
     def _plan_streams(self, recorded: RecordedCall, session: RecorderSession | None) -> list[StreamRequest]:
         """Return what the subscriptions must be like to reach the current recorder, or else the next one."""
         state = recorded.state
@@ -262,7 +292,7 @@ class RecordingStep:
         if session is None and not self.recorder.may_invite(state):
             return True
         streams, metadata = self._plan_streams(recorded, session), recorded.build_metadata()
-        plan_digest = digest(*(f"{each.network} {each.family} ".encode() + each.suite for each in streams))
+        plan_digest = digest(*(each.identity for each in streams))
         if state.subscribed_digest and not state.plan_digest:
             # Release 1.2 has made them. They keep their tags, so that it can still pause them after a rollback.
             return update_recording(call, partial(_put_plan_digest, plan_digest)) and await self._synchronize()
@@ -273,7 +303,8 @@ class RecordingStep:
             return await self._synchronize()
         is_receiving = session is not None and sdp.is_receiving(session.recorder_sdp)
         if session and not is_receiving and not sdp.is_inactive(session.own_sdp):
-            return True  # the recorder has paused by itself
+            self._warn_once("recorder takes no audio, which counts as a gap", call)
+            return True
         offer = session.own_sdp if session and state.subscribed_digest else self._offer
         if not offer or state.plan_digest != plan_digest:
             # The call may change while the relay responds.

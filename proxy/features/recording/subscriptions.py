@@ -37,6 +37,16 @@ class StreamRequest(NamedTuple):
     family: str  # "IP4" or "IP6"
     suite: bytes  # the crypto suite towards the recorder; empty for plain RTP
 
+    @property
+    def identity(self) -> bytes:
+        """What cannot change without a new subscription.
+
+        That includes the party's key if the recording is encrypted. With a new key, a party may restart its sequence
+        numbers, and the recorder would then take its packets for replays.
+        """
+        keys = sdp.list_keys([self.source_sdp], self.unused_suites) if self.suite else set()
+        return b" ".join([f"{self.network} {self.family}".encode(), self.suite, *sorted(keys)])
+
 
 class Subscriptions:
     """The two subscriptions that the state of a recording names."""
@@ -66,12 +76,22 @@ class Subscriptions:
             offers.append(offer)
         return offers
 
-    async def _subscribe(self, index: int, stream: StreamRequest) -> bytes:
+    async def keep_decrypting(self, streams: Sequence[StreamRequest]) -> bool:
+        """Make subscriptions that never get an answer, and so send nothing. Return False if the relay has made none.
+
+        They make the relay decrypt the parties' SRTP, and so keep its rollover counters right for a later recording.
+        """
+        self.tags = [b"%b%d idle %b" % (SUBSCRIPTION_TAG_PREFIX, i + 1, x.source_tag) for i, x in enumerate(streams)]
+        return all([await self._subscribe(index, stream, ["asymmetric"]) for index, stream in enumerate(streams)])
+
+    async def _subscribe(self, index: int, stream: StreamRequest, flags: Sequence[str] = ()) -> bytes:
         """Subscribe to a party with plain RTP, because an SRTP subscription would get the party's own key."""
         # Up to 13.5, this command makes the relay read the party's SDP again and switch to its first crypto suite.
         excluded = [b"no-" + suite for suite in stream.unused_suites]
         command: _Command = {**_CODEC_OPTIONS, "from-tag": stream.source_tag, "address-family": stream.family}
         command["transport-protocol"], command["SDES"] = "RTP/AVP", [b"off", *excluded]
+        if flags:
+            command["flags"] = [*flags]
         return await self._ask_for_sdp("subscribe request", index, stream, command)
 
     async def _publish(self, index: int, stream: StreamRequest, offer: bytes) -> bytes:

@@ -74,6 +74,7 @@ class Recorder:
         self.tracks = [office.bind("127.0.83.1", 0) for _ in range(2)]
         self.status = 200  # its response to every request; 0 means none
         self.open_sessions: set[bytes] = set()
+        self.lost_sessions: set[bytes] = set()  # it still accepts OPTIONS in them
         self.direction, self.version = "recvonly", 0
         self.suite = SUITE  # the only one that it has
         self.codec = ""  # the payload type that it selects; by default the first one offered
@@ -97,6 +98,9 @@ class Recorder:
             elif message.cseq_method == "INVITE" and message.status >= 200:
                 self.send(self.sip.ack(message))
         elif message.method != "ACK" and self.status:
+            if message.method == "INVITE" and message.to_tag and message.call_id in self.lost_sessions:
+                self.send(self.sip.reply(481, "INVITE"))
+                return
             is_accepted = message.method == "INVITE" and self.status == 200
             self.open_sessions |= {message.call_id} if is_accepted else set()
             self.open_sessions -= {message.call_id} if message.method == "BYE" else set()
@@ -138,6 +142,7 @@ class Recorder:
 
     def lose_power(self) -> None:
         self.is_connected = False
+        self.lost_sessions |= self.open_sessions
         self.open_sessions.clear()
 
     @property
@@ -223,8 +228,16 @@ class RecordingOffice(Office):
     def connect(self, kinds=("rtp", "rtp")) -> tuple[Session, Session]:
         """Set up a call from Alice to Bob."""
         alice, bob = map(self.phone, ("alice", "bob"), kinds)
-        self._speakers = alice.dial("bob"), bob.call
+        return self.expect_recording_of(alice.dial("bob"), bob.call)
+
+    def expect_recording_of(self, caller: Session, callee: Session) -> tuple[Session, Session]:
+        """Count from now on the time in which no recorder can decode these parties, and return them."""
+        self._speakers = caller, callee
         return self._speakers
+
+    def restart_stream(self, call: Session) -> None:
+        """Let a party begin again with the first sequence number, under the key of its next SDP."""
+        del self.sequence_by_call[call], self._srtp_by_call[call]
 
     def find_dialog(self, call: Session):
         (dialog,) = (each for each in self.dialogs() if each.call_id.decode() == call.sip.call_id)
@@ -318,7 +331,9 @@ class RecordingOffice(Office):
         for speaker, listener in [(one, other), (other, one)]:
             packet = self._speak_until_heard(speaker, partial(_read_rtp, self._socket(listener)))
             if key := _find_key(streams_of(listener.remote)[0]):
-                assert SrtpStream(key).decrypt(packet) or SrtpStream(key, rollovers=1).decrypt(packet)
+                is_passed_through = key == _find_key(streams_of(speaker.local)[0])
+                counters = [self.sequence_by_call[speaker] >> 16] if is_passed_through else [0, 1]
+                assert any(SrtpStream(key, rollovers=each).decrypt(packet) for each in counters)
 
     def assert_unrecorded(self, one: Session, other: Session) -> None:
         """Assert that two parties hear each other, and that no recorder does."""

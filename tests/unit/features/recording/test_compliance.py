@@ -113,6 +113,18 @@ def test_recording_starts_in_mid_call(office, is_transferred):
     assert sum(each["seconds_unrecorded"] for each in office.finish(calls[0])) == 0
 
 
+@pytest.mark.parametrize(("kinds", "status"), [(("srtp", "srtp"), 503), (("srtp", "rtp"), 200)])
+def test_start_in_mid_call_never_silences_srtp_whose_sequence_number_has_wrapped(office, kinds, status):
+    office.unrecorded_users, office.expected_warnings = {"bob"}, {"cannot start a recording"}
+    calls = office.connect(kinds)
+    office.sequence_by_call = dict.fromkeys(calls, 0x10000 - 15)
+    office.wait(2)
+    assert request_recording(calls[0]) == status
+    office.wait(1), office.assert_audible(*calls)
+    office.missed_s = 0
+    assert len(office.finish(calls[0])) == (status == 200)
+
+
 def test_call_without_a_relay_cannot_start_a_recording(office):
     office.unrecorded_users = office.unanchored_users = {"bob"}
     assert request_recording(office.connect()[0]) == 503

@@ -77,6 +77,46 @@ def test_recorder_can_decrypt_after_the_sequence_number_has_wrapped(office, kind
     assert office.finish(calls[0])[0]["seconds_unrecorded"] < 0.3
 
 
+def test_parties_can_decrypt_if_the_sequence_number_wraps_before_a_paused_recording_begins(office):
+    alice, bob = office.phone("alice", "srtp"), office.phone("bob", "srtp")
+    bob.call_status = 180
+    office.set_paused(alice.dial("bob"), True)
+    bob.call.respond(200)
+    calls = alice.call, bob.call
+    office.sequence_by_call = dict.fromkeys(calls, 0x10000 - 15)
+    office.wait(2), office.assert_unrecorded(*calls)
+    office.set_paused(alice.call, False), office.wait(1)
+    office.assert_recorded(*calls), office.assert_audible(*calls)
+    office.finish(alice.call)
+
+
+def test_recorder_gets_a_new_key_when_a_party_changes_its_own(office):
+    calls = office.connect(("srtp", "rtp"))
+    office.wait(1)
+    old_keys = read_keys(office.recorders[0])
+    calls[0].endpoint.edit_sdp = lambda sdp: re.sub(r"inline:\S+", "inline:" + "C" * 40, sdp)
+    office.restart_stream(calls[0])
+    calls[0].hold(False), office.wait(2)
+    assert old_keys.isdisjoint(read_keys(office.recorders[0]))
+    office.assert_recorded(*calls)
+    office.finish(calls[0])
+
+
+def test_no_socket_attracts_the_audio_of_a_paused_srtp_call(office):
+    calls = office.connect(("srtp", "srtp"))
+    office.wait(1), office.set_paused(calls[0], True), office.wait(1)
+    (call_id,) = office.relay.active_call_ids()
+    legs = office.relay.ng_command("query", **{"call-id": call_id})[b"tags"]
+    ports = [leg[b"medias"][0][b"streams"][0][b"local port"] for tag, leg in legs.items() if b" idle " in tag]
+    assert len(ports) == 2
+    for _ in range(3):
+        for port, track in zip(ports, office.recorders[1].tracks, strict=True):
+            track.sendto(b"\x80\x08" + bytes(10) + PAYLOAD, (office.relay.host, port))
+        office.wait(1)
+    office.assert_unrecorded(*calls)
+    office.finish(calls[0])
+
+
 @pytest.mark.parametrize("profile", ["", "rtp"])
 def test_phone_that_offers_several_suites_keeps_the_selected_one(office, profile):
     """The callee selects the last of the caller's suites, which is also the only one that the recorder has."""

@@ -6,6 +6,7 @@ import pytest
 
 from proxy.dialog.recording import load_recording, put_recording
 from proxy.features.recording.audio_check import AudioCheck, Verdict
+from tests.support.media.endpoint import AUDIO_CODECS
 
 TAGS = (b"recorder 1", b"recorder 2")
 
@@ -64,6 +65,16 @@ def test_silent_control_port_is_no_gap_once_the_counts_show_that_the_audio_has_f
     assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
 
 
+def test_codec_that_the_relay_cannot_convert_is_a_gap(office, monkeypatch):
+    office.expected_warnings.add("media relay cannot convert the call's codec for the recorder")
+    monkeypatch.setitem(AUDIO_CODECS, "112", "BV16/8000")
+    alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    alice.codecs = bob.codecs = ["112", "8"]
+    office.expect_recording_of(alice.dial("bob"), bob.call)
+    office.wait(6)
+    assert office.finish(alice.call)[0]["seconds_unrecorded"] > 5
+
+
 def test_recording_that_release_1_2_has_started_continues_without_a_gap(office):
     calls = office.connect()
     office.wait(5)
@@ -96,3 +107,10 @@ def build_response(tag, received, sent, port=4000):
 def test_verdict_needs_sent_packets_of_each_audible_party(second_stream, verdict):
     responses = [build_response(TAGS[0], 50, 50), build_response(TAGS[1], *second_stream)]
     assert AudioCheck(TAGS, is_new=False).judge(responses, (True, True), b"", is_moving=False) is verdict
+
+
+def test_audio_in_a_second_media_line_is_not_recorded():
+    responses = [build_response(tag, 0, None) for tag in TAGS]
+    source = responses[0][b"tags"][b"a"]
+    source[b"medias"] = [*source[b"medias"], {b"type": b"audio", b"streams": [{b"stats": {b"packets": 50}}]}]
+    assert AudioCheck(TAGS, is_new=False).judge(responses, (True, True), b"", is_moving=False) is Verdict.NOT_SENT

@@ -1,5 +1,7 @@
 """The manual's example in the test kit, and the mistakes that a policy can make."""
 
+import re
+
 import pytest
 
 from loadtests.reliability.ledger.setup import read_code_blocks
@@ -49,6 +51,16 @@ def test_example_records_and_the_policy_can_pause(tmp_path):
     reinvite, response = kit.follow_up(answer, "INFO") + kit.advance(0.2)
     assert (reinvite.body.count(b"a=inactive"), response.line) == (2, "200 OK")
     assert (kit.count("sipherd:recording_pauses"), kit.log) == (1, [])
+
+
+def test_policy_can_pause_a_recording_before_it_relays_the_call(tmp_path):
+    relay = re.search(r"(?m)^ *(?=request.relay\(request.lookup)", POLICY)[0]
+    policy = POLICY.replace(
+        relay + "request.relay(", f"{relay}await request.dialog.pause_recording()\n{relay}request.relay("
+    )
+    kit = PolicyKit(settings=write_files(tmp_path, policy))
+    kit.answer(dial(kit), 200, headers=SDP_TYPE, body=sdp(5000))
+    assert (kit.advance(1), kit.count("sipherd:recording_pauses"), kit.log) == ([], 1, [])
 
 
 @pytest.mark.parametrize(

@@ -171,7 +171,7 @@ def test_short_silence_is_a_false_alarm(office):
     first.status = 200
     office.wait(10), office.assert_recorded(*calls)
     (summary,) = office.finish(calls[0], has_doubt=True)
-    assert (len(first.invites), summary["recorders"]) == (1, ["first"])
+    assert (len({invite.call_id for invite in first.invites}), summary["recorders"]) == (1, ["first"])
     assert summary["seconds_unrecorded"] <= 4.2
 
 
@@ -217,6 +217,27 @@ def test_cdr_shows_an_outage_of_the_network_that_the_session_survives(office, se
     office.wait(5), office.assert_recorded(*calls)
     assert office.read_status(calls[0])["state"] == "recording"
     assert office.finish(calls[0])[0]["recorders"] == ["first"]
+
+
+@one_recorder
+@pytest.mark.parametrize("seconds", [2, 4])
+def test_recorder_that_accepts_any_ping_after_its_restart_gets_a_new_session(office, seconds):
+    office.expected_warnings.add("recorder has failed")
+    calls, (recorder,) = office.connect(), office.recorders
+    office.wait(3), recorder.lose_power(), office.wait(seconds)
+    recorder.is_connected = True
+    office.wait(8), office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["recorders"] == ["first", "first"]
+
+
+@pytest.mark.parametrize(("name", "value"), [("rejected_labels", {2}), ("direction", "inactive")])
+def test_next_recorder_is_tried_before_a_call_is_ended_for_missing_streams(office, name, value):
+    office.expected_warnings.add("recorder has failed")
+    office.record_options["required"] = True
+    setattr(office.recorders[0], name, value)
+    calls = office.connect()
+    office.wait(12), office.assert_recorded(*calls, by=1)
+    assert office.finish(calls[0])[0]["recorders"] == ["second"]
 
 
 @one_recorder
@@ -314,6 +335,7 @@ def test_answer_after_the_end_of_the_call_gets_a_bye(office):
 
 
 def test_recorder_may_pause_move_its_ports_and_ask_for_the_metadata(office):
+    office.expected_warnings.add("recorder takes no audio, which counts as a gap")
     calls, first = office.connect(), office.recorders[0]
     office.assert_recorded(*calls)
     first.direction = "inactive"
