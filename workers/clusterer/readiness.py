@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from ipaddress import ip_address
 from typing import Any, Final
 
 import orjson
@@ -20,7 +21,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
 from workers.clusterer.fingerprints import compute_fingerprints
-from workers.clusterer.lease.status import describe_leases, find_lease_faults
+from workers.clusterer.lease.status import describe_leases, find_lease_faults, list_addresses_of_silent_holders
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
@@ -84,7 +85,7 @@ class FailoverReadiness:
             reason = "cannot be checked: it is starting, or runs version 1.0"
             problems += (ReadinessProblem(ProblemKind.UNCHECKED, node, f"node {node} {reason}") for node in unknown)
         else:
-            problems += find_address_problems((x.address for x in config.cluster.tags.values() if x.address), reports)
+            problems += find_address_problems(self._list_addresses_to_locate(reports, now), reports)
         problems += find_report_problems(config.node.id, reports)
         texts = without_ignored(config, [problem.text for problem in problems])
         self._problem_since = {text: self._problem_since.get(text, now) for text in texts}
@@ -105,6 +106,13 @@ class FailoverReadiness:
                 for node in sorted([config.node.id, *cluster.link_by_peer])
             ],
         }
+
+    def _list_addresses_to_locate(self, reports: dict[int, NodeReport], now: int) -> list[str]:
+        """Return the virtual IPs, except those that no report has because an unreachable peer serves them."""
+        addresses = [each.address for each in self._context.config.cluster.tags.values() if each.address]
+        served = set() if self._lease_keeper is None else list_addresses_of_silent_holders(self._lease_keeper, now)
+        reported = {address for report in reports.values() for address in report.virtual_ips}
+        return [each for each in addresses if each in reported or ip_address(each) not in served]
 
     def _build_report(self, now: int) -> NodeReport:
         context, config, fingerprints = self._context, self._context.config, self._own_report.fingerprints

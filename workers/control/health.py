@@ -387,7 +387,12 @@ def _not_synced_reason(storage_status: dict[str, Any], cluster_status: dict[str,
         return "the other nodes have not been contacted yet"
     if _is_cluster_status_stale(cluster_status, wall_ms):
         return f"no cluster status update for {(wall_ms - cluster_status['at']) / 1_000:.0f} s"
-    reasons = (_cluster_unsynced_reason(item["status"], item.get("tags", ())) for item in cluster_status["clusters"])
+    leases = cluster_status.get("failover", {}).get("leases", ())
+    witnessed = {lease["tag"] for lease in leases if lease["guarantee"] == "witness"}
+    reasons = (
+        _cluster_unsynced_reason(item["status"], [tag for tag in item.get("tags", ()) if tag["Tag"] not in witnessed])
+        for item in cluster_status["clusters"]
+    )
     has_peer = any(peer["next_hop"] for item in cluster_status["clusters"] for peer in item["status"]["peers"])
     lacks_rows = has_peer and storage_status.get(STATUS_KEY_FOR_COMPARED_ROWS) is False
     return next(filter(None, reasons), UNCOMPARED_ROWS_TEXT if lacks_rows else "")

@@ -75,6 +75,12 @@ class Pair:
     def read_outages(self, node: SimulatedNode) -> list[str]:
         return orjson.loads(node.tables.cluster_status.read())["outages"]
 
+    def has_problem(self, text: str) -> bool:
+        """Return True if the first node's status has a failover problem with this text."""
+        return any(
+            text in each for each in orjson.loads(self.first.tables.cluster_status.read())["failover"]["problems"]
+        )
+
     def silence_voters(self) -> None:
         self.network.router_probes, self.network.is_witness_reachable = (), False
 
@@ -306,6 +312,32 @@ def keepalived_starts_late(pair: Pair) -> None:
     assert ["restart keepalived" in text for text in pair.read_outages(pair.second)] == [True]
 
 
+def default_route_is_lost(pair: Pair) -> None:
+    """The holder's health check gives way, but not to a standby that has lost its route too."""
+
+    def read_successor() -> int:
+        return orjson.loads(pair.first.tables.cluster_status.read())["hand_over_to"]
+
+    pair.wait(6)
+    pair.second.has_routes = False
+    pair.expect_no_change(4)
+    assert pair.has_problem("lost its route"), "the standby's route is not reported"
+    pair.first.has_routes = False
+    pair.expect_no_change(8)
+    assert read_successor() == 0, "the holder gives way to a node without a route"
+    pair.second.has_routes = True
+    pair.wait(9)
+    assert read_successor() == pair.second.number, "the holder does not give way"
+
+
+def sip_port_is_blocked(pair: Pair) -> None:
+    pair.wait(6)
+    assert not pair.has_problem("has stopped responding"), "a false alarm"
+    pair.second.send_address_probe = lambda _: None
+    pair.expect_no_change(7)
+    assert pair.has_problem("has stopped responding"), "the silent address is not reported"
+
+
 def maintenance_of_the_last_node(pair: Pair) -> None:
     pair.second.kill()
     pair.wait(1)
@@ -340,6 +372,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late, machine_pauses),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
+        *(default_route_is_lost, sip_port_is_blocked),
     )
 }
 

@@ -160,6 +160,8 @@ class Machine:
 
         def query_route(host: IpAddress, source: IpAddress | None = None) -> KernelRoute:
             """With an office network, only static routes lead to the phones' side."""
+            if not self.node.has_routes and host not in ip_network((_ROUTER, 24), strict=False):
+                return KernelRoute()
             if self.node.has_office_network() and host not in _NETWORK_BEHIND_ROUTER:
                 return KernelRoute(2, source, _OFFICE_ROUTER)
             return KernelRoute(1, source, _ROUTER)
@@ -179,7 +181,7 @@ class Machine:
             targets: {
                 "read_local_addresses": read_addresses,
                 "query_kernel_route": query_route,
-                "list_routers": lambda *_: [_ROUTER],
+                "list_routers": lambda *_: [_ROUTER] * self.node.has_routes,
                 "list_neighbours": lambda *_: [],
                 "_RESOLVER_FILES": (),
             },

@@ -78,6 +78,8 @@ class NetworkWatch:
         self.router, expected = self._saved_state.get_router(str(addresses[0])) if self._is_enabled else ("", 0)
         self.connectivity = Connectivity(Reach(expected), now)
         self.address_confirmed_at = NEVER  # when a response has last come to a virtual IP
+        self.has_lost_route = False  # the interface has had a route through a router, and has none now
+        self._default_routers: list[IpAddress | None] = []  # for each of the addresses
         self._routes: dict[int, KernelRoute] = {}  # by IP version
         self._next_route_check_at = NEVER
         self._routed_hosts: dict[IpAddress, bool] = {}
@@ -115,7 +117,8 @@ class NetworkWatch:
         connectivity = self.connectivity
         if not self._is_enabled:
             return now + _ROUTE_CHECK_INTERVAL_MS
-        if now >= self._next_route_check_at:
+        is_round_due = now >= connectivity.next_round_at(now)
+        if now >= self._next_route_check_at or (is_round_due and self._list_default_routers() != self._default_routers):
             self._check_routes(now)
         if now >= connectivity.next_round_at(now):
             self._send_round(now, is_in_doubt, [each for each in self._addresses if each in local_addresses])
@@ -156,15 +159,23 @@ class NetworkWatch:
                 self._last_resort_probes += (RemoteProbe(OptionsProbe(*x, source), route, x.host) for x in chosen)
         return self._last_resort_probes
 
+    def _list_default_routers(self) -> list[IpAddress | None]:
+        return [targets.find_default_router(each) for each in self._addresses]
+
     def _check_routes(self, now: int) -> None:
         """Follow changes of the routes and the settings. A link that is down has no route, which counts as silence."""
+        self._default_routers = self._list_default_routers()
+        self.has_lost_route = False
         for address in reversed(self._addresses):
             route = targets.find_route_to_phones(address)
             known = self._routes.get(address.version)
             if route.router or (route.interface_index and (known is None or known.router is None)):
                 self._routes[address.version] = route
+            elif known is not None and known.router is not None:
+                self.has_lost_route = True
         routers = [str(route.router) for _, route in sorted(self._routes.items()) if route.router]
-        self._next_route_check_at = now + (_ROUTE_CHECK_INTERVAL_MS if routers else _MISSING_ROUTE_CHECK_INTERVAL_MS)
+        has_routes = routers and not self.has_lost_route
+        self._next_route_check_at = now + (_ROUTE_CHECK_INTERVAL_MS if has_routes else _MISSING_ROUTE_CHECK_INTERVAL_MS)
         if routers and routers[0] != self.router:
             self.router = routers[0]
             self.connectivity.assume_connected()

@@ -8,11 +8,14 @@ from typing import Any, Final
 from proxy.cluster.lease.connectivity import Reach
 from proxy.cluster.lease.messages import AddressProbe
 from proxy.cluster.lease.table import Reason, State
+from proxy.cluster.lease.timing import NEVER
 from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.lease.tag_lease import TagLease
 from workers.clusterer.node_report import MAINTENANCE_FAULT
 from workers.runtime.readiness_problems import NodeFault, ProblemKind
+from workers.system.kernel_addresses import IpAddress
 
+_SILENT_ADDRESS_MS: Final = 3_000  # longer than any failover
 _GUARANTEE_TEXTS: Final = {
     "witness": "The witness decides if the nodes cannot reach each other.",
     "router": "A node that is cut off does not serve. Two that reach their router, but not each other, both do.",
@@ -86,6 +89,27 @@ def find_lease_faults(keeper: LeaseKeeper, now: int) -> Iterator[NodeFault]:
         if each.seen.has_address and each.lease.find_holder(now) not in (0, each.seen.node):
             text = f"the virtual IP {each.address} is assigned without the lease: check sipherd-health.service"
             yield NodeFault(ProblemKind.LEASE, text)
+        if _has_address_fallen_silent(each, now):
+            holder = each.lease.find_holder(now)
+            text = f"the virtual IP {each.address} has stopped responding: check that node {holder} admits SIP over UDP"
+            yield NodeFault(ProblemKind.SERVICE, text)
+
+
+def _has_address_fallen_silent(tag_lease: TagLease, now: int) -> bool:
+    """Return True if a peer holds the lease, and its virtual IP has responded to this node before but does no longer.
+
+    That moves no address, because a firewall between the nodes looks the same as one in front of the phones.
+    """
+    probes = tag_lease.seen.address_probes
+    is_held_by_peer = tag_lease.lease.find_holder(now) not in (0, tag_lease.seen.node)
+    has_fallen_silent = probes.confirmed_at != NEVER and probes.sent_at - probes.silent_since >= _SILENT_ADDRESS_MS
+    return is_held_by_peer and has_fallen_silent
+
+
+def list_addresses_of_silent_holders(keeper: LeaseKeeper, now: int) -> set[IpAddress]:
+    """Return the virtual IPs that an unreachable peer is known to serve."""
+    leases = keeper.leases.values()
+    return {x.address for x in leases if x.seen.is_address_responding(now) or x.seen.is_peer_renewing_key(now)}
 
 
 def list_ineligible_peers(keeper: LeaseKeeper) -> set[int]:

@@ -46,6 +46,11 @@ def find_route_to_phones(sip_address: IpAddress) -> KernelRoute:
     return query_kernel_route(distant_host)
 
 
+def find_default_router(like: IpAddress) -> IpAddress | None:
+    """Return the router of the default route in the address family of `like`. That is cheaper than any other check."""
+    return query_kernel_route(_DISTANT_HOSTS[like.version]).router
+
+
 def is_routed_through(route: KernelRoute, host: IpAddress) -> bool:
     """Return True if packets to another machine leave through the interface of `route`."""
     source = route.source_address
