@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,8 +10,9 @@ import pytest
 
 from loadtests.comparison import capacity, report, rounds
 from loadtests.comparison.cases import ALL_CASES, PROVIDER_TLS_CASES, VOIP_PROVIDER_BENCHMARKS
-from loadtests.comparison.regression import published_ratio, regression_limit
+from loadtests.comparison.regression import LIMIT_BY_TITLE
 from loadtests.comparison.rounds import LoadFailed, compare_cpu_costs, run_alternating_rounds
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.nodes.setups import settings
 from loadtests.speed import idle
 from loadtests.speed.registrations import PUBLISHED_TITLES
@@ -115,7 +117,8 @@ def test_variants_of_the_tutorials_policy_can_be_derived():
     assert "relay_to(request.routes())" in policy
 
 
-def test_each_published_benchmark_finds_its_regression_limit():
+def test_each_published_ratio_is_within_its_regression_limit():
+    page = (PROJECT_ROOT / "docs/performance.md").read_text()
     cases = [*VOIP_PROVIDER_BENCHMARKS.values(), *PROVIDER_TLS_CASES.values()]
     for title in (
         *(case.title for case in cases),
@@ -125,4 +128,5 @@ def test_each_published_benchmark_finds_its_regression_limit():
         "Signing",
         "Verification",
     ):
-        assert 0.1 < published_ratio(title) < regression_limit(title, 0) < 3, title
+        row = re.search(rf"(?m)^\| {re.escape(title)} (?:\|.*)?\| (\d+\.\d+)[^|\n]*\|$", page)
+        assert 0.1 < float(row[1]) <= LIMIT_BY_TITLE[title] < 3, title
