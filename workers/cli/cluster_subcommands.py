@@ -70,7 +70,7 @@ def cluster_status(as_json: bool, config: Path) -> int:
         metavar="ID=HOST",
         help="the ssh host of a node, if [cluster] peers has another one or none",
     ),
-    declare_argument("--ssh", default="ssh", metavar="COMMAND", help='ssh with its options, such as "ssh -l anna"'),
+    declare_argument("--ssh", default="ssh", metavar="COMMAND", help='ssh with its options, such as "ssh -l admin"'),
     declare_argument("--sudo", action="store_true", help="run sipherd with sudo on the other nodes"),
     JSON_ARGUMENT,
     CONFIG_ARGUMENT,

@@ -10,13 +10,15 @@ from typing import Any, Final
 
 from proxy.errors import ConfigError, SipherdError
 from workers.cli.subcommands import declare_argument
+from workers.system.terminal_json import terminal_safe_json
 
 JSON_ARGUMENT: Final = declare_argument("--json", dest="as_json", action="store_true", help="print JSON")
 
 
 def print_json(value: object) -> None:
-    """Print a value in ASCII, so that it cannot control a terminal."""
-    print(json.dumps(value, indent=2))
+    """Print a value so that it cannot control a terminal. A file name that is not UTF-8 is escaped too."""
+    text = json.dumps(value, indent=2, ensure_ascii=sys.stdout.encoding != "utf-8")
+    print(terminal_safe_json(text.encode(errors="backslashreplace")).decode())
 
 
 class ChangeReport:

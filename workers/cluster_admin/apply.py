@@ -31,6 +31,7 @@ from workers.cluster_admin.versions import (
     list_digests,
 )
 from workers.cluster_setup.host_files import NODE_ID_FILE
+from workers.runtime.command_report import Report
 from workers.runtime.readiness_problems import ProblemKind
 from workers.settings.cluster import parse_cluster_url
 from workers.settings.file import load_config
@@ -39,18 +40,6 @@ from workers.settings.sections import Config
 from workers.system.login_names import find_operator_name
 
 _REJOIN_TIMEOUT_S: Final = 60.0  # for a restarted node to be ready to take over
-
-
-class Report(Protocol):
-    """The command's output. `fields` describe the outcome for `--json`, also after a failure."""
-
-    fields: dict[str, Any]
-
-    def say(self, text: str) -> None:
-        """Report progress or a result."""
-
-    def warn(self, text: str) -> None:
-        """Report something that does not make the command fail."""
 
 
 class Agent(Protocol):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, Protocol, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection, inspect
@@ -18,6 +18,7 @@ from workers.provisioning.models import Alias, User, UserId
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, RecordJson
 from workers.provisioning.user_stores import AliasStore, UserStore
+from workers.runtime.command_report import Report
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage.aliases import address_in_row, aliases_of, read_rows_by_name
@@ -34,18 +35,6 @@ class NotInEffect(SipherdError):
     """A change is stored, but needs this node's server, which is not running."""
 
     exit_status = ExitStatus.NOT_RUNNING
-
-
-class Report(Protocol):
-    """The command's output. A change sets `fields["changed"]`."""
-
-    fields: dict[str, Any]
-
-    def say(self, text: str) -> None:
-        """Report the result."""
-
-    def warn(self, text: str) -> None:
-        """Report something that does not make the command fail."""
 
 
 class UserAccount:
