@@ -687,7 +687,8 @@ class Request(RequestEditor):
 
         Returns:
             False if the call has been rejected, is not tracked, or no media relay is configured. For an in-dialog
-            request, also if the call is not anchored or has other recorders.
+            request, also if the call is not anchored or has other recorders. With `required`, an emergency call
+            always gives True.
 
         Raises:
             ValueError: There is no such gateway set, or another argument is invalid.

@@ -106,7 +106,7 @@ def record_to(request: ProxyRequest, options: RecordingOptions, headers: Mapping
         worker.log.warning(
             "cannot record without [media] rtpengine and a tracked call", call_id=request.message.call_id
         )
-        return False
+        return is_required  # only an emergency call gets here with that, and the policy must relay it
     state.caller_name, state.callee_name = (
         unquote(parse_name_addr(request.message.header(each) or b"").display or b"")[:_MAX_NAME_BYTES]
         for each in (FROM, TO)

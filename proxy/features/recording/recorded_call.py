@@ -25,6 +25,7 @@ from proxy.features.recording.sdp import find_address, find_first_codec, list_ke
 from proxy.sip.sdp import parse_sdp
 
 _AUDIO_LINE: Final = re.compile(rb"m=audio [1-9]")
+_REPLACED_AUDIO_LINE: Final = re.compile(rb"(?s)m=audio 0 .*m=audio [1-9]")
 # The codecs that Debian's rtpengine converts in every version. It has no command that lists them.
 _DECODABLE_CODECS: Final = frozenset(
     {"PCMA", "PCMU", "G722", "G723", "G729", "G729A", "GSM", "ILBC", "OPUS", "SPEEX", "AMR", "AMR-WB"}
@@ -115,9 +116,18 @@ class RecordedCall:
 
     @property
     def source_tags(self) -> list[bytes]:
-        """The tags of both ends at the relay; empty unless both have an audio stream there."""
+        """The tags of both ends at the relay; empty unless both have an audio stream there that it can copy."""
         has_audio = self.session.relay_name and all(map(_AUDIO_LINE.search, self.source_sdps))
+        has_audio = has_audio and not self.has_replaced_audio_line
         return [self.session.tag_at_relay(end.tag) for end in self.ends] if has_audio else []
+
+    @property
+    def has_replaced_audio_line(self) -> bool:
+        """True if a party has disabled its first audio stream and uses a later one.
+
+        rtpengine 10.5 cannot copy that stream, and 12.5 crashes if it is asked to.
+        """
+        return any(map(_REPLACED_AUDIO_LINE.search, self.source_sdps))
 
     @property
     def source_sdps(self) -> list[bytes]:

@@ -128,6 +128,8 @@ class RecordingStep:
             return await self._keep_decrypting(recorded)
         if not recorded.session.relay_name:
             self._warn_once("cannot record a call without anchor_media()", call)
+        if recorded.has_replaced_audio_line:
+            self._warn_once("a call's audio has moved to another m= line, which is not recorded", call)
         is_exchange_pending = not recorded.session.answerer_tag
         return recorded.is_moving or is_exchange_pending or not recorded.source_tags or await self._subscribe(recorded)
 

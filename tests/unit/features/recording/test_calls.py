@@ -220,3 +220,16 @@ def test_names_stay_text_in_the_metadata(office):
     )
     alice.dial("bob"), office.wait(1)
     assert office.recorders[0].metadata.findtext(".//{*}name") == '</name>&"\ufffdä'
+
+
+def test_relay_survives_a_second_audio_line_that_replaces_the_first(office):
+    """rtpengine 12.5 crashes if a subscription is answered again after that."""
+    office.expected_warnings |= {"a call's audio has moved to another m= line, which is not recorded"}
+    calls = office.connect()
+    office.assert_recorded(*calls)
+    calls[0].local = calls[0].local.replace(f"m=audio {calls[0].port}", "m=audio 0") + "m=audio 9 RTP/AVP 8\r\n"
+    calls[0].hold(False)
+    office.muted |= {*calls}
+    office.wait(3)
+    assert office.read_status(calls[0])["state"] == "unrecorded"
+    assert office.finish(calls[0], has_doubt=True)[0]["seconds_unrecorded"] > 2

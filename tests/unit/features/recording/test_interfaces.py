@@ -53,6 +53,20 @@ def test_example_records_and_the_policy_can_pause(tmp_path):
     assert (kit.count("sipherd:recording_pauses"), kit.log) == (1, [])
 
 
+def test_required_recording_lets_an_emergency_call_pass_that_is_not_tracked(tmp_path):
+    policy = """import sipherd
+@sipherd.on_request("INVITE")
+async def call(request):
+    if request.record_to("recorders", required=True):
+        request.relay("sip:112@192.0.2.31")
+"""
+    path = write_files(tmp_path, policy)
+    settings = path.read_text().replace("[routing]", '[routing]\nemergency = ["112"]')
+    path.write_text(re.sub(r"\[media]\n.*\n", "", settings))
+    sent = PolicyKit(settings=path).request("INVITE", "sip:112@example.com", headers=SDP_TYPE, body=sdp(4000))
+    assert sent[-1].line.startswith("INVITE sip:112@")
+
+
 def test_policy_can_pause_a_recording_before_it_relays_the_call(tmp_path):
     relay = re.search(r"(?m)^ *(?=request.relay\(request.lookup)", POLICY)[0]
     policy = POLICY.replace(
