@@ -16,7 +16,7 @@ from proxy.shm.node_health import (
     CDR_FILE_ERRNO_KEY,
     FULL_TABLES_KEY,
     NO_MEDIA_RELAY_KEY,
-    NO_ROUTE_KEY,
+    NO_ROUTER_KEY,
     publish_health_value,
     read_health_indicator,
 )
@@ -65,7 +65,7 @@ class HealthProblemSeverity(enum.IntEnum):
 SEVERITY_BY_HEALTH_PROBLEM: Final = {
     "tables": HealthProblemSeverity.NO_SERVICE,
     "media_relay": HealthProblemSeverity.NO_SERVICE,
-    "route": HealthProblemSeverity.NO_SERVICE,
+    "router": HealthProblemSeverity.NO_SERVICE,
     "gateways": HealthProblemSeverity.DEGRADED_SERVICE,
     "provisioning": HealthProblemSeverity.DEGRADED_SERVICE,
     "cdr_file": HealthProblemSeverity.DEGRADED_SERVICE,
@@ -98,14 +98,14 @@ def list_health_problems(
     Args:
         storage_status: The storage process's status report, which lists the database faults.
         conditions: The node's health values in shared memory, which show whether a media relay responds,
-            whether the router is in the routing table, whether the CDR file can be written and which tables are nearly
+            whether the router can be reached, whether the CDR file can be written and which tables are nearly
             full. None skips those checks.
     """
     reasons = dict(storage_status.get(STATUS_KEY_FOR_HEALTH_PROBLEMS, {}))
     if conditions is not None and read_health_indicator(conditions, NO_MEDIA_RELAY_KEY):
         reasons["media_relay"] = "no media relay responds"
-    if conditions is not None and read_health_indicator(conditions, NO_ROUTE_KEY):
-        reasons["route"] = "the interface of the virtual IP has lost its route through the router: see `ip route`"
+    if conditions is not None and read_health_indicator(conditions, NO_ROUTER_KEY):
+        reasons["router"] = "the interface of the virtual IP has lost its router: see `ip route` and `ip neigh`"
     if conditions is not None and (errno := read_health_indicator(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
     if conditions is not None and (bits := read_health_indicator(conditions, FULL_TABLES_KEY)):

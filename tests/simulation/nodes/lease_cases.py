@@ -312,22 +312,31 @@ def keepalived_starts_late(pair: Pair) -> None:
     assert ["restart keepalived" in text for text in pair.read_outages(pair.second)] == [True]
 
 
-def default_route_is_lost(pair: Pair) -> None:
-    """The holder's health check gives way, but not to a standby that has lost its route too."""
+def _lose_router(pair: Pair, attribute: str) -> None:
+    """The holder's health check gives way, but not to a standby that has lost the router too."""
 
     def read_successor() -> int:
         return orjson.loads(pair.first.tables.cluster_status.read())["hand_over_to"]
 
     pair.wait(6)
-    pair.second.has_routes = False
-    pair.expect_no_change(4)
-    assert pair.has_problem("lost its route"), "the standby's route is not reported"
-    pair.first.has_routes = False
+    setattr(pair.second, attribute, False)
     pair.expect_no_change(8)
-    assert read_successor() == 0, "the holder gives way to a node without a route"
-    pair.second.has_routes = True
+    assert pair.has_problem("lost its router"), "the standby's fault is not reported"
+    setattr(pair.first, attribute, False)
+    pair.expect_no_change(8)
+    assert read_successor() == 0, "the holder gives way to a node without a router"
+    setattr(pair.second, attribute, True)
     pair.wait(9)
     assert read_successor() == pair.second.number, "the holder does not give way"
+
+
+def default_route_is_lost(pair: Pair) -> None:
+    _lose_router(pair, "has_routes")
+
+
+def only_the_router_is_cut_off(pair: Pair) -> None:
+    if "ARP" in pair.scenario.router_probes:
+        _lose_router(pair, "reaches_router")
 
 
 def sip_port_is_blocked(pair: Pair) -> None:
@@ -372,7 +381,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late, machine_pauses),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
-        *(default_route_is_lost, sip_port_is_blocked),
+        *(default_route_is_lost, only_the_router_is_cut_off, sip_port_is_blocked),
     )
 }
 

@@ -146,7 +146,7 @@ class Network:
     def _responds(self, node: SimulatedNode, target: str) -> bool:
         if target == "office":
             return self.is_link_up
-        if not self.is_router_up:
+        if not self.is_router_up or (not node.reaches_router and target != "witness"):
             return False
         if target == "TCP from the virtual IP":
             return "TCP" in self.router_probes and self.routes == [node]

@@ -125,6 +125,7 @@ class SimulatedNode:
         self.helpers = [TIMEKEEPER, CLUSTERER]  # without STORAGE, every user exists
         self.idle_s = IDLE_S
         self._worker_ran_at: dict[str, float] = {}
+        self.reaches_router = True  # False: no probe of the router gets a response
         self.has_routes = True  # False: it reaches only its own link
         self.paused_until = 0.0  # no process runs before this time of the scheduler
         self.connect_s = 0.0  # from a start until the peers have connected

@@ -11,7 +11,7 @@ from proxy.cluster.lease.table import State
 from proxy.cluster.lease.timing import LEASE_MS, NEVER, RENEWAL_INTERVAL_MS
 from proxy.cluster.lease.voters import WitnessRequest
 from proxy.limits.counters import DATAGRAMS_HELD_WITHOUT_LEASE, REQUESTS_RECEIVED, RESPONSES_RECEIVED
-from proxy.shm.node_health import NO_ROUTE_KEY, publish_health_value
+from proxy.shm.node_health import NO_ROUTER_KEY, publish_health_value
 from workers.clusterer.lease import targets
 from workers.clusterer.lease.exchange import LeaseExchange
 from workers.clusterer.lease.network_watch import NetworkWatch
@@ -39,7 +39,7 @@ class LeaseKeeper:
         self._witness_url: str | None = None
         self._witness_requests: dict[str, WitnessRequest] = {}
         self._witness_asked_at = NEVER
-        self._has_lost_route: bool | None = None  # as published; a former clusterer may have left either value
+        self._has_lost_router: bool | None = None  # as published; a former clusterer may have left either value
 
     @property
     def is_in_maintenance(self) -> bool:
@@ -92,7 +92,7 @@ class LeaseKeeper:
         ]
         times += (exchange.send(now, self._make_message(exchange.cluster, now)) for exchange in self.exchanges.values())
         self._ask_witness(now)
-        self._publish_lost_route()
+        self._publish_lost_router()
         self.next_tick_at = min(times)
         return any(changes)
 
@@ -103,12 +103,12 @@ class LeaseKeeper:
             is_in_doubt[each.network] |= each.seen.are_peers_overdue(now) or each.seen.is_holder_unconnected(now)
         return min((x.send_probes(now, is_in_doubt[x], local_addresses) for x in is_in_doubt), default=now + LEASE_MS)
 
-    def _publish_lost_route(self) -> None:
-        """Report a missing route as an impairment. The probes miss it, because the router is on the node's own link."""
-        has_lost_route = any(each.has_lost_route for each in self._networks.values())
-        if has_lost_route != self._has_lost_route:
-            self._has_lost_route = has_lost_route
-            publish_health_value(self._context.tables.periodic_task_runs, NO_ROUTE_KEY, has_lost_route)
+    def _publish_lost_router(self) -> None:
+        """Report the loss of a router as an impairment, so that the node gives way to a peer that still has it."""
+        has_lost_router = any(each.has_lost_router for each in self._networks.values())
+        if has_lost_router != self._has_lost_router:
+            self._has_lost_router = has_lost_router
+            publish_health_value(self._context.tables.periodic_task_runs, NO_ROUTER_KEY, has_lost_router)
 
     def _note_traffic(self, now: int) -> None:
         """Pass on that SIP messages have arrived. Without the lease, those for a virtual IP get no further."""

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from typing import Final, Protocol
 
 from proxy.cluster.lease.connectivity import Connectivity, Reach
+from proxy.cluster.lease.probes import ProbeHistory
 from proxy.cluster.lease.timing import NEVER, RENEWAL_INTERVAL_MS
 from workers.clusterer.lease import targets
 from workers.clusterer.lease.sockets import ArpProbe, DnsProbe, OptionsProbe, TcpProbe
@@ -78,12 +79,13 @@ class NetworkWatch:
         self.router, expected = self._saved_state.get_router(str(addresses[0])) if self._is_enabled else ("", 0)
         self.connectivity = Connectivity(Reach(expected), now)
         self.address_confirmed_at = NEVER  # when a response has last come to a virtual IP
-        self.has_lost_route = False  # the interface has had a route through a router, and has none now
+        self._has_lost_route = False  # the interface has had a route through a router, and has none now
         self._default_routers: list[IpAddress | None] = []  # for each of the addresses
         self._routes: dict[int, KernelRoute] = {}  # by IP version
         self._next_route_check_at = NEVER
         self._routed_hosts: dict[IpAddress, bool] = {}
-        self._link_probes: list[Probe] = []
+        self._link_probes: dict[IpAddress, Probe] = {}  # by router
+        self._link_histories: dict[IpAddress, ProbeHistory] = {}
         self._usual_probes: list[Probe] = []
         self._name_server_probes: list[Probe] = []
         self._address_probes: list[Probe] = []  # they have a virtual IP as their source
@@ -91,6 +93,16 @@ class NetworkWatch:
         self._last_resort_sources: Collection[IpAddress] | None = None  # the virtual IPs with which they were opened
         self._has_usual_response = True  # to the latest round
         self._others_probed_at = NEVER
+
+    @property
+    def has_lost_router(self) -> bool:
+        """True if a router has left the routing table, or has stopped responding to ARP or NDP.
+
+        The node may still be connected, through its own link or in the other address family. But it cannot reach the
+        phones behind that router.
+        """
+        histories = self._link_histories.values()
+        return self._has_lost_route or any(each.confirmed_at != NEVER and each.is_lost for each in histories)
 
     def is_behind_interface(self, host: IpAddress) -> bool:
         """Return True if a response from this host counts as a round trip."""
@@ -100,8 +112,10 @@ class NetworkWatch:
 
     def collect_responses(self, now: int) -> None:
         """Record the responses that have arrived."""
-        for sent_at in _collect(self._link_probes):
-            self.connectivity.on_response(Reach.LINK, sent_at)
+        for router, probe in self._link_probes.items():
+            for sent_at in probe.collect():
+                self.connectivity.on_response(Reach.LINK, sent_at)
+                self._link_histories[router].on_response(sent_at)
         usual_responses = _collect(self._usual_probes)
         self._has_usual_response = self._has_usual_response or bool(usual_responses)
         for sent_at in usual_responses + _collect(self._name_server_probes) + _collect(self._last_resort_probes):
@@ -131,7 +145,7 @@ class NetworkWatch:
     def _send_round(self, now: int, is_in_doubt: bool, local_addresses: list[IpAddress]) -> None:
         connectivity = self.connectivity
         needs_last_resort = is_in_doubt and connectivity.needs_more_targets
-        probes = [*self._link_probes, *self._usual_probes]
+        probes = [*self._link_probes.values(), *self._usual_probes]
         if now >= self._others_probed_at + RENEWAL_INTERVAL_MS and (needs_last_resort or not self._has_usual_response):
             self._others_probed_at = now
             probes += self._name_server_probes
@@ -143,6 +157,8 @@ class NetworkWatch:
             probes += self._address_probes
         self._has_usual_response = False
         connectivity.on_round_sent(now)
+        for history in self._link_histories.values():
+            history.on_sent(now)
         for probe in probes:
             probe.send(now)
 
@@ -165,16 +181,16 @@ class NetworkWatch:
     def _check_routes(self, now: int) -> None:
         """Follow changes of the routes and the settings. A link that is down has no route, which counts as silence."""
         self._default_routers = self._list_default_routers()
-        self.has_lost_route = False
+        self._has_lost_route = False
         for address in reversed(self._addresses):
             route = targets.find_route_to_phones(address)
             known = self._routes.get(address.version)
             if route.router or (route.interface_index and (known is None or known.router is None)):
                 self._routes[address.version] = route
             elif known is not None and known.router is not None:
-                self.has_lost_route = True
+                self._has_lost_route = True
         routers = [str(route.router) for _, route in sorted(self._routes.items()) if route.router]
-        has_routes = routers and not self.has_lost_route
+        has_routes = routers and not self._has_lost_route
         self._next_route_check_at = now + (_ROUTE_CHECK_INTERVAL_MS if has_routes else _MISSING_ROUTE_CHECK_INTERVAL_MS)
         if routers and routers[0] != self.router:
             self.router = routers[0]
@@ -185,11 +201,12 @@ class NetworkWatch:
 
     def _open_probes(self) -> None:
         config = self._topology.process_context.config
-        for probes in (self._link_probes, self._usual_probes, self._name_server_probes, self._address_probes):
+        for probes in (self._usual_probes, self._name_server_probes, self._address_probes):
             _close(probes)
+        _close([*self._link_probes.values()])
+        self._link_probes = {x.router: ArpProbe(x.interface_index, x.router) for x in self._routes.values() if x.router}
+        self._link_histories = {x: self._link_histories.get(x) or ProbeHistory() for x in self._link_probes}
         for version, route in self._routes.items():
-            if route.router:
-                self._link_probes.append(ArpProbe(route.interface_index, route.router))
             hosts = targets.list_configured_hosts(config, route)
             virtual_ip = next(each for each in self._addresses if each.version == version)
             self._usual_probes += _open_tcp_probes(route, hosts, route.source_address)

@@ -48,6 +48,7 @@ class Node:
         self.location = SimpleNamespace(total_item_count=0, usable_capacity=1_000, count=0)
         tables = SimpleNamespace(cluster_state=self.page, location=self.location, dialogs=self.dialogs)
         tables.worker_table = SimpleNamespace(is_stopping=False)
+        tables.periodic_task_runs = SimpleNamespace(find_integer_offset=lambda _: 0)
         tables.process_table = SimpleNamespace(counter_total=lambda _: 0)
         context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
