@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from typing import cast
 
+import cython
+
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import rounded_timeout_s
 from proxy.core.branch import STATUS_FLOW_FAILED, Branch, group_by_q
@@ -37,7 +39,7 @@ from proxy.core.response_context import ResponseContext
 from proxy.core.rewritten_routes import restore_record_route
 from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable
-from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
+from proxy.limits.bounds import MAX_BRANCHES, MAX_DATAGRAM_BYTES, MAX_HEADER_LINES, MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
     CLIENT_TRANSACTIONS_CREATED,
     REJECTED_AT_TRANSACTION_LIMIT,
@@ -55,6 +57,8 @@ from proxy.transaction.timers import TimerOwner
 NULL_TRANSACTION_USER = TransactionUser()
 EMPTY_BYTES = b""
 _FINAL_STATUS_AFTER_PEER_TAKEOVER = 500  # the final status of a dropped fork, which is never sent
+_MAX_DATAGRAM_BYTES = cython.declare(cython.Py_ssize_t, MAX_DATAGRAM_BYTES)
+_MAX_LINES_BEFORE_OWN_HEADERS = cython.declare(cython.Py_ssize_t, MAX_HEADER_LINES - 8)  # Via, Record-Route and so on
 _LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
@@ -297,7 +301,10 @@ class Fork(ResponseContext):
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         via_branch = forwarding.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(via_branch)
-        datagram = forwarding.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
+        datagram = _build_request_within_limits(forwarding, branch, via_branch, listener)
+        if not datagram:
+            self.close_branch(branch, 513, None, now)
+            return
         tcp_selector = worker.tcp_selector_for_large_requests
         if tcp_selector is not None and len(datagram) > tcp_selector.max_udp_bytes:
             if branch.resolved_address_index == 1 and branch.resolved_addresses[0].transport != address.transport:
@@ -859,6 +866,30 @@ class Fork(ResponseContext):
                 key, "CANCEL", datagram, address, listener, NULL_TRANSACTION_USER, now, invite_transaction.call_id_hash
             )
             layer.timers.start(now, layer.transaction_timeout_s, timer_owner, CANCEL_TIMEOUT_TIMER_ID)
+
+
+@cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(  # type: ignore[untyped-decorator]
+    forwarding=ForwardingState, branch=Branch, via_branch=bytes, listener=cython.int, line_count=cython.Py_ssize_t
+)
+def _build_request_within_limits(
+    forwarding: ForwardingState, branch: Branch, via_branch: bytes, listener: int
+) -> bytes:
+    """Return a branch's request, or b"" if the added headers have made it too large to be parsed again for a CANCEL."""
+    # An upper bound, which saves parsing an ordinary request. A header line has at least five bytes.
+    line_count = forwarding.message.header_count + len(branch.target.headers) // 5
+    if forwarding.pending_header_changes is not None:
+        line_count += len(forwarding.pending_header_changes.lines_to_insert)
+    try:
+        datagram = forwarding.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
+        if line_count > _MAX_LINES_BEFORE_OWN_HEADERS or len(datagram) > _MAX_DATAGRAM_BYTES:
+            parse(datagram)
+    except BadMessage as error:
+        if error.status != 513 and line_count <= _MAX_LINES_BEFORE_OWN_HEADERS:
+            raise  # a feature's own refusal
+        forwarding.worker.log.warning("request too large", call_id=forwarding.message.call_id, reason=error.reason)
+        return b""
+    return datagram
 
 
 def _put_challenger_first(branches: list[Branch], branch: Branch) -> tuple[Address, ...]:

@@ -427,7 +427,9 @@ class ForwardingState:
     def _add_record_routes(self, header_buffer: BytesBuilder, listener: int, target: Target) -> None:
         """Add this server's Record-Route header to the outgoing request.
 
-        It has two entries if caller and callee reach this server at different addresses (RFC 5658).
+        There are two entries if caller and callee reach this server at different addresses (RFC 5658). Each has its own
+        line, because some user agents reverse the route set line by line. rsipstack 0.4 wrongly does so as a callee
+        too, and then cannot hang up, so it gets one line. The spelling of its Contact's last parameter identifies it.
         """
         message = self.message
         cookie = self.worker.branch_and_route_signer.sign_record_route(
@@ -440,7 +442,8 @@ class ForwardingState:
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != host_name:
             self._add_record_route_entry(header_buffer, route, b";r2=on", tokens, cookie)
-            header_buffer.add(b", ")
+            is_rsipstack = target.uri.endswith(b";transport=TCP")
+            header_buffer.add(b", " if is_rsipstack else b"\r\nRecord-Route: ")
             route = identity.record_route_prefix(self.listener, host_name)
             self._add_record_route_entry(header_buffer, route, b";r2=on", b"", cookie)
         else:
@@ -448,13 +451,13 @@ class ForwardingState:
         header_buffer.add(b"\r\n")
 
     def add_path(self, header_buffer: BytesBuilder, listener: int, target: Target) -> None:
-        """Append this server's Path header (RFC 3327) to the header lines being built. It has two
-        entries if the phone and the registrar use different listeners.
+        """Append this server's Path header (RFC 3327) to the header lines being built. There are two
+        lines if the phone and the registrar use different listeners.
         """
         header_buffer.add(b"Path: " + self.worker.server_identity.record_route_prefix(listener, target.our_name))
         header_buffer.add(self.path_flow_tokens)
         if listener != self.listener:
-            header_buffer.add(b">, " + self.worker.server_identity.record_route_prefixes[self.listener])
+            header_buffer.add(b">\r\nPath: " + self.worker.server_identity.record_route_prefixes[self.listener])
         header_buffer.add(b">\r\n")
 
     def find_sender_trunk(self) -> Trunk:

@@ -65,7 +65,7 @@ class HeaderChanges:
             size += len(added_line)
         if len(self.lines_to_insert) >= MAX_ADDED_HEADERS or size > MAX_ADDED_HEADERS_BYTES:
             raise ValueError(
-                f"at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes may be added"
+                f"a message has at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes"
             )
         self.lines_to_insert.append(line)
 

@@ -54,8 +54,9 @@ MAX_MEDIA_RECORD_BYTES: Final = 32_768  # total SDP per call, compressed
 MAX_DIALOG_SDP_BYTES: Final = 4_096
 MAX_PENDING_POLICY_LOOKUPS: Final = 10_000  # pending async lookups of policies per worker
 MAX_POLICY_LOOKUP_SECONDS: Final = 300  # longest wait of a policy for an async lookup
-MAX_ADDED_HEADERS: Final = 12  # header lines that a policy may add to one message
-MAX_ADDED_HEADERS_BYTES: Final = 8_192  # total size of the added header lines
+# A policy may add whatever fits into a message. A request that has grown beyond a message's limits gets 513.
+MAX_ADDED_HEADERS: Final = MAX_HEADER_LINES
+MAX_ADDED_HEADERS_BYTES: Final = MAX_DATAGRAM_BYTES
 MAX_ASYNC_OPERATIONS_PER_REQUEST: Final = 100  # relays, lookups and waits per request in a policy
 # INVITEs that failed without a transaction, whose ACKs a worker does not pass to the policy
 MAX_EXPECTED_FAILURE_ACKS: Final = 16_384

@@ -15,6 +15,7 @@ from proxy.sip import header_ids
 
 cdef int MAX_FORWARDS = header_ids.MAX_FORWARDS
 cdef int ROUTE = header_ids.ROUTE
+cdef int VIA = header_ids.VIA
 
 
 cdef struct Edit:
@@ -50,7 +51,7 @@ cdef bytes build_forwarded_request_fast(
 ):
     """Build the same request as `build_forwarded_request`, or return None if that must be used."""
     cdef const char *p = PyBytes_AS_STRING(request.data)
-    cdef Edit edits[3]
+    cdef Edit edits[4]
     cdef char digits[3]
     cdef char *out
     cdef int count = 0
@@ -71,6 +72,12 @@ cdef bytes build_forwarded_request_fast(
         i += 1
     digits[i] = <char>(48 + max_forwards % 10)
     add_edit(edits, &count, request.value_start[index], request.value_end[index], digits, i + 1)
+    if PyBytes_GET_SIZE(insert):
+        index = 0
+        while request.header_id[index] == VIA:  # Max-Forwards ends the loop at the latest
+            index += 1
+        add_edit(edits, &count, request.name_start[index], request.name_start[index],
+                 PyBytes_AS_STRING(insert), PyBytes_GET_SIZE(insert))
     if drop_routes:
         index = request._first_line_by_header_id[ROUTE] - 1
         if (
@@ -83,7 +90,7 @@ cdef bytes build_forwarded_request_fast(
             return None
         add_edit(edits, &count, request.name_start[index], request.name_start[index + 1], NULL, 0)
     size = method_size + PyBytes_GET_SIZE(request_uri) + 10 + PyBytes_GET_SIZE(via)
-    size += PyBytes_GET_SIZE(branch) + 2 + PyBytes_GET_SIZE(insert)
+    size += PyBytes_GET_SIZE(branch) + 2
     size += request.body_end - request.first_line_end
     for i in range(count):
         size += edits[i].size - (edits[i].end - edits[i].start)
@@ -94,7 +101,6 @@ cdef bytes build_forwarded_request_fast(
     out = append_bytes(out, PyBytes_AS_STRING(via), PyBytes_GET_SIZE(via))
     out = append_bytes(out, PyBytes_AS_STRING(branch), PyBytes_GET_SIZE(branch))
     out = append_bytes(out, b"\r\n", 2)
-    out = append_bytes(out, PyBytes_AS_STRING(insert), PyBytes_GET_SIZE(insert))
     index = request.first_line_end
     for i in range(count):
         out = append_bytes(out, p + index, edits[i].start - index)

@@ -290,7 +290,7 @@ def build_forwarded_request(
         sender_via: The value that replaces the sender's Via value.
         max_forwards: The new Max-Forwards; a negative value leaves it unchanged.
         drop_routes: The number of Route values to remove.
-        added_headers: Extra header lines, which follow this proxy's Via.
+        added_headers: Extra header lines. They follow the Via lines at the top, which stay adjacent.
         edits: Pairs of header index and new value. None removes the line.
         branch: If given, it is appended to `own_via`, which must then end in `branch=`.
     """
@@ -303,7 +303,6 @@ def build_forwarded_request(
     if branch:
         draft.add(branch)
         draft.add(b"\r\n")
-    draft.add(added_headers)
     message_edits = _reusable_message_edits
     message_edits.clear()
     message_edits.add(request.via_offsets[14], request.via_offsets[13], sender_via)
@@ -311,11 +310,14 @@ def build_forwarded_request(
         index = request.first_header_index(MAX_FORWARDS)
         number = _DECIMAL_TEXT_BY_NUMBER[max_forwards]
         if index < 0:
-            draft.add(b"Max-Forwards: ")
-            draft.add(number)
-            draft.add(b"\r\n")
+            added_headers += b"Max-Forwards: " + number + b"\r\n"
         else:
             message_edits.add(request.value_start[index], request.value_end[index], number)
+    if added_headers:
+        index = 0
+        while index < request.header_count and request.header_id[index] == VIA:
+            index += 1
+        message_edits.add(request.name_start[index], request.name_start[index], added_headers)
     if drop_routes:
         message_edits.remove_routes(request, drop_routes)
     if edits:

@@ -137,7 +137,7 @@ def test_call_leaves_by_phones_listener_if_pbx_keeps_only_first_path():
     gateways = {"pbx": {"keep_uri": True, "members": {"pbx1": member}}}
     kit = PolicyKit(settings=SETTINGS, gateways=gateways, listeners=listeners)
     sent = register(kit, listener=1)
-    first, _ = str(sent.header("Path")).split(", ")
+    first, _ = map(bytes.decode, sent.message.named(b"Path"))
     invite = call_from_pbx(kit, sent, f"sip:bob@{listeners[0]}", first)
     assert (str(invite), invite.listener) == (f"{PHONE} INVITE {CONTACT}", 1)
 

@@ -59,7 +59,10 @@ def restore_topology_in_response(
     changes = header_changes_to_restore_dialog_ids(
         worker.branch_and_route_signer, response, via_token.dialog_id_translation
     )
-    changes[top_via_index] = response.value(top_via_index) + b"\r\nVia: " + via_token.hidden_via_values
+    hidden_vias = via_token.hidden_via_values
+    if b"," in hidden_vias:
+        hidden_vias = b"\r\nVia: ".join(split_commas(hidden_vias))
+    changes[top_via_index] = response.value(top_via_index) + b"\r\nVia: " + hidden_vias
     lines = b""
     if (
         via_token.direction_or_initial_marker == VIA_TOKEN_KIND_INITIAL_REQUEST
@@ -103,7 +106,7 @@ def hide_topology_in_response(
     if kind == VIA_TOKEN_KIND_INITIAL_REQUEST and hiding_state.server_routes:
         hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
         if first_route >= 0 and hiding_state.routes_to_caller:
-            changes[first_route] = hiding_state.routes_to_caller
+            changes[first_route] = b"\r\nRecord-Route: ".join(split_commas(hiding_state.routes_to_caller))
         if message.to_tag and dialog is not None:
             _store_hiding_state(worker.branch_and_route_signer, response, hiding_state, dialog)
     party = DIRECTION_TO_CALLER if kind == DIRECTION_TO_CALLEE else DIRECTION_TO_CALLEE

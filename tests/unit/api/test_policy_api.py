@@ -119,12 +119,21 @@ def test_core_headers_cannot_be_added_or_removed(kit: KitFactory, name: str) -> 
         assert only_message(kit(f"request.{verb}").receive(INVITE), "500")
 
 
-@pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
-def test_added_headers_are_limited_in_number_and_size(kit: KitFactory, more: int, sent: str) -> None:
-    half = bounds.MAX_ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
-    for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
-        harness = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
-        assert only_message(harness.receive(INVITE), sent)
+def send_with_added_headers(kit: KitFactory, sizes: list[int]) -> list[Sent]:
+    return kit(f"for size in {sizes}:\n    request.add_header('X', 'x' * size)\n{TO_BOB}").receive(INVITE)
+
+
+@pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "513")])
+def test_added_headers_are_limited_only_by_the_size_of_the_message(kit: KitFactory, more: int, sent: str) -> None:
+    plain = only_message(send_with_added_headers(kit, []), "INVITE").data
+    free_lines = bounds.MAX_HEADER_LINES - plain.partition(b"\r\n\r\n")[0].count(b"\r\n")
+    lines, rest = divmod(bounds.MAX_DATAGRAM_BYTES - len(plain) - len("X: \r\n"), 4_000 + len("X: \r\n"))
+    for sizes in ([1] * (free_lines + more), [4_000] * lines + [rest + more]):
+        assert only_message(send_with_added_headers(kit, sizes), sent)
+
+
+def test_policy_that_adds_headers_without_end_fails(kit: KitFactory) -> None:
+    assert only_message(kit("while True:\n    request.add_header('X', 'x')").receive(INVITE), "500")
 
 
 @pytest.mark.parametrize(

@@ -140,7 +140,7 @@ def test_forwarded_request_sets_max_forwards(line, max_forwards, left):
         request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", max_forwards, added_headers=b"A: b\r\n"
     )
     assert parse(sent).max_forwards == left
-    assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OUR_VIA + b"A: b\r\n")
+    assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OUR_VIA + b"Via: SIP/2.0/UDP h\r\nA: b\r\n")
 
 
 @pytest.mark.parametrize(

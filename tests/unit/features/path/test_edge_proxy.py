@@ -182,11 +182,10 @@ def test_phone_is_called_from_listener_it_registered_with(tmp_path: Path, listen
     member = {"uri": f"sip:{REGISTRAR}", "listener": inside}
     gateways = {"pbx": {"keep_uri": True, "members": {"pbx": member}}}
     kit = PolicyKit(script, gateways=gateways, listeners=listeners)
-    path = str(register(kit, listener=listener).header("Path"))
-    first, second = path.split(", ")
+    first, second = map(bytes.decode, register(kit, listener=listener).message.named(b"Path"))
     assert first.startswith(f"<sip:{inside};lr;")
     assert second == f"<sip:{outside};lr>"
-    headers = {"Route": path}
+    headers = {"Route": f"{first}, {second}"}
     uri = "sip:alice@10.0.0.7:5060"
     *_, invite = kit.request("INVITE", uri, source=REGISTRAR, headers=headers, listener=1 - listener)
     assert (str(invite), invite.listener) == (f"203.0.113.9:40001 INVITE {uri}", listener)
