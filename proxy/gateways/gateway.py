@@ -55,6 +55,7 @@ class GatewayEntry(NamedTuple):
     our_name: str = ""  # the host and port that we advertise to it
     user: str = ""  # replaces the dialled number in the Request-URI
     sources: tuple[str, ...] = ()  # further networks that it sends requests from
+    domain_uri: str = ""  # names the gateway in Request-URIs if `uri` is its outbound proxy
 
     @property
     def call_limits_by_resource(self) -> dict[str, int]:
@@ -145,15 +146,19 @@ class Gateway:
         The gateway's `strip` and `prefix` settings are applied to the number, unless
         `skip_strip_and_prefix` is set.
         """
+        domain_uri = self.definition.domain_uri
+        domain = _uri_host_port_params(domain_uri.encode()) if domain_uri else self.address
         if self.fixed_request_uri_user:
-            target = target_for(b"sip:" + self.fixed_request_uri_user + b"@" + self.address)
+            target = target_for(b"sip:" + self.fixed_request_uri_user + b"@" + domain)
         elif self.keeps_request_uri:
             target = target_for(request_uri)
             target.received = self.address
         else:
             if not skip_strip_and_prefix:
                 user = self.prefix + user[self.strip :]
-            target = target_for(b"sip:" + (user + b"@" if user else b"") + self.address)
+            target = target_for(b"sip:" + (user + b"@" if user else b"") + domain)
+        if domain_uri:
+            target.received = self.address
         target.socket = self.socket
         target.our_name = self.advertised_hostport
         return target

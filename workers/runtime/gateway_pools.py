@@ -22,7 +22,7 @@ PoolAddresses = dict[str, list[str]]  # "host:port" by the configured URI
 
 def list_pool_uris(sets: Mapping[str, GatewaySetSettings]) -> set[str]:
     """Return the URIs of the gateways with `each_address`."""
-    return {member.uri for each in sets.values() for member in each.members.values() if member.each_address}
+    return {member.next_hop_uri for each in sets.values() for member in each.members.values() if member.each_address}
 
 
 def read_pool_addresses(directory: Path) -> PoolAddresses:

@@ -187,13 +187,15 @@ def gateway_entry_from_settings(name: str, gateway_settings: settings.GatewaySet
     entry = GatewayEntry(
         name, **{field: getattr(gateway_settings, field) for field in _SETTINGS_COPIED_TO_GATEWAY_ENTRY}
     )
+    if gateway_settings.outbound_proxy:
+        entry = entry._replace(uri=gateway_settings.next_hop_uri, domain_uri=gateway_settings.uri)
     return entry._replace(
         socket="" if gateway_settings.listener is None else str(gateway_settings.listener),
         register=gateway_settings.register_seconds,
-        registrar=gateway_settings.registrar or ("" if aor == default_aor else _aor_domain_uri(aor)),
+        registrar=gateway_settings.registrar or (entry.domain_uri if aor == default_aor else _aor_domain_uri(aor)),
         aor=aor,
         sources=tuple(map(str, gateway_settings.sources)),
-        contact=gateway_settings.contact or _build_register_contact(aor, gateway_settings.our_name, uri),
+        contact=gateway_settings.contact or _build_register_contact(aor, entry.our_name, parse_uri(entry.uri.encode())),
     )
 
 

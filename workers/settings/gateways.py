@@ -98,6 +98,11 @@ class GatewaySettings(SettingsSection):
     ]
     """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
 
+    outbound_proxy: Annotated[SipUri, Field(examples=["sip:sbc.carrier.example"])] = ""
+    """Server to which calls, pings and REGISTERs are sent instead. `uri` then only names the carrier's domain in the
+    Request-URI and the AoR, and is not resolved. Without a transport of its own, it has that of `uri`.
+    """
+
     each_address: StrictBool = False
     """Treat each address of the host name as a gateway of its own; see docs/addresses.md#gateway-pools."""
 
@@ -175,6 +180,17 @@ class GatewaySettings(SettingsSection):
     """Description for operators."""
 
     @property
+    def next_hop_uri(self) -> str:
+        """The URI to which requests for this gateway are sent, and whose addresses are trusted as the gateway."""
+        if not self.outbound_proxy:
+            return self.uri
+        uri, proxy = parse_uri(self.uri.encode()), parse_uri(self.outbound_proxy.encode())
+        transport = "tls" if uri.scheme == b"sips" else uri.transport.decode()
+        if not transport or proxy.transport or proxy.scheme == b"sips":
+            return self.outbound_proxy
+        return f"{self.outbound_proxy};transport={transport}"
+
+    @property
     def needs_dialog_tracking(self) -> bool:
         """True if calls through this gateway need dialog tracking. That is so if it has a call
         limit, or if it has credentials, because resending an INVITE with credentials shifts the
@@ -222,7 +238,7 @@ class GatewaySetSettings(SettingsSection):
     def _check_pools(self) -> Self:
         for name, member in self.members.items():
             if member.each_address:
-                uri = parse_uri(member.uri.encode())
+                uri = parse_uri(member.next_hop_uri.encode())
                 if member.register_seconds or uri.scheme != b"sip" or uri.transport not in (b"", b"udp", b"tcp"):
                     raise ValueError(f"has each_address for {name}, which needs UDP or TCP, and no register_seconds")
                 if len(name) > _MAX_POOL_NAME_LENGTH:

@@ -19,6 +19,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
 from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.system.clocks import wall_ms
+from workers.udp.announced_homes import AnnouncedHomes
 from workers.udp.configured_names import ConfiguredNames
 from workers.udp.dns_store import LastKnownDnsResults
 from workers.udp.media import MediaRelayListUpdater
@@ -37,6 +38,7 @@ class GatewayConfigUpdater:
         self._process_context = process_context
         self._worker = worker
         self._configured_names = ConfiguredNames(process_context, worker)
+        self._announced_homes = AnnouncedHomes(process_context, worker)
         self._media_relay_updater = media_relay_updater
         self._gateway_definitions = GatewayDefinitionSource(process_context.config.node.runtime_dir, tables.gateways)
         self._gateway_state_store = GatewayStateStore(
@@ -69,6 +71,7 @@ class GatewayConfigUpdater:
         IP addresses. Called once a second.
         """
         self._configured_names.tick()
+        self._announced_homes.tick()
         self.apply_updates_from_shared_memory()
         self._gateway_ip_addresses.refresh_addresses()
 

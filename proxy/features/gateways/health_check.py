@@ -56,7 +56,7 @@ class _GatewayProbe(TimerOwner):
 
     def send_options_ping(self, gateway: Gateway, addresses: tuple[Address, ...] = (), address_index: int = 0) -> None:
         """Send an OPTIONS to one of the gateway's addresses and start the timeout."""
-        build = partial(build_options_ping, gateway.uri, self.call_id)
+        build = partial(build_options_ping, gateway.definition.domain_uri.encode() or gateway.uri, self.call_id)
         branch_seed = b"%b %d" % (self.call_id, address_index)
         report = partial(self._on_result, address_index)
         self.request = UacRequest(self.worker, "OPTIONS", branch_seed, build, report)

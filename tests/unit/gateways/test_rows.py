@@ -455,7 +455,7 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
 
 def test_every_gateway_setting_has_an_entry_field() -> None:
     others = GatewaySettings.model_fields.keys() - {*GatewayEntry._fields, "each_address"}  # that multiplies entries
-    assert others == {"listener", "register_seconds"}  # named `socket` and `register` in the entry
+    assert others == {"listener", "register_seconds", "outbound_proxy"}  # the entry's `socket`, `register` and `uri`
 
 
 def test_gateway_object_copies_settings_from_its_entry() -> None:

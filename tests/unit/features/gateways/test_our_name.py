@@ -128,7 +128,7 @@ def test_path_to_upstream_registrar_uses_our_name(tmp_path: Path) -> None:
 def test_inbound_call_to_our_name_is_local_and_record_routed_with_it(kit: PolicyKit) -> None:
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     invite = kit.request("INVITE", f"sip:bob@{NAME}", source="192.0.2.50:5060")[-1]
-    assert f"<sip:{NAME};lr;r2=on" in (invite.header("Record-Route") or "")
+    assert invite.message.named(b"Record-Route")[1].startswith(f"<sip:{NAME};lr;r2=on".encode())
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:bob@192.0.2.2:5060>"})[-1]
     kit.follow_up(answer, "ACK")
     (bye,) = callee_sends(kit, invite, "BYE", 1)
