@@ -75,6 +75,7 @@ class Scenario(NamedTuple):
     password: str = TEST_USER_PASSWORD
     source_ip: str = ""  # by default, that of the caller's phone
     outbound_proxy: bool = False  # in-dialog requests go to the server even without Record-Route
+    includes_trying: bool = False  # the steps also have the server's 100 Trying
 
 
 # what a peer sent, and what the server sent as a result
@@ -148,7 +149,7 @@ class ScenarioPlayer:
                 self.seen_messages.add(item[:2])
                 if item.data.startswith(b"OPTIONS ") and self.call_id_prefix.encode() not in item.data:
                     self.network.send(item.flow, self._build_response(item, 200))  # a ping
-                elif not is_old and not item.data.startswith(b"SIP/2.0 100 "):
+                elif not is_old and (self.scenario.includes_trying or not item.data.startswith(b"SIP/2.0 100 ")):
                     found.append(item._replace(delay_s=waited_s + item.delay_s))
             waited_s += got[-1].delay_s + 0.001
         return sorted(found, key=lambda item: (item.flow.peer, item.data.partition(b"\r\n")[0]))

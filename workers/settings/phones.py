@@ -114,6 +114,14 @@ def _validate_realm(value: str) -> str:
     return value
 
 
+def _validate_user_pattern(value: str) -> str:
+    user, _, domain = value.strip().rpartition("@")
+    if not user or not domain or user.lower().startswith(("sip:", "sips:")):
+        raise ValueError('is not a user with a domain: write "alice@example.com" or "*@example.com"')
+    return f"{user}@{domain.lower()}"
+
+
+UserPattern = Annotated[StrictStr, AfterValidator(_validate_user_pattern)]
 DigestAlgorithm = Literal["MD5", "MD5-sess", "SHA-256", "SHA-256-sess", "SHA-512-256", "SHA-512-256-sess"]
 
 
@@ -127,8 +135,21 @@ class AuthSettings(SettingsSection):
     """Realm for all users. Empty: the user's domain."""
 
     algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), RELOADABLE] = ("SHA-256", "MD5")
-    """Digest algorithms to offer, strongest first. Omit those for which the `subscriber` table has
-    no hash column, because a phone picks the strongest that it supports.
+    """Digest algorithms to offer. Some clients give up if they are offered any but MD5, so the shipped files list only
+    that. Omit those for which the `subscriber` table has no hash column.
+    """
+
+    algorithm_order: Annotated[Literal["strongest", "listed"], RELOADABLE] = "strongest"
+    """Order of the challenges, of which a phone picks the first that it supports. `strongest`: the strongest algorithm
+    first. `listed`: as in `algorithms`.
+    """
+
+    udp_refer_users: Annotated[
+        tuple[UserPattern, ...], Field(max_length=256, examples=[["*@agents.example.com"]]), RELOADABLE
+    ] = ()
+    """Users who may transfer a call over UDP without a password, from the address and port of their end of that call.
+    `*` matches any text. Anyone who forges that address can then make a call at the user's expense; see
+    docs/authentication.md#transfers.
     """
 
     qop: Annotated[Literal["auth", "auth-int", "auth,auth-int"], RELOADABLE] = "auth"

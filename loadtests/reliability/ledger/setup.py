@@ -64,7 +64,7 @@ def adapt_to_habits(config: str, policy: str) -> tuple[str, str]:
 
 
 def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: bool = False) -> str:
-    """Return the TOML configuration of node number `node`, without TLS.
+    """Return the TOML configuration of node number `node`, with UDP only.
 
     The runtime directory is `directory`/var, and the CDR file is in `directory`. `peer_key` is the
     other node's public key. Without it, the cluster link is not encrypted and subscribers are not
@@ -82,7 +82,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     return replace_patterns(
         server,
         ("id = 1", f"id = {node}"),
-        (r"tls = .*\n\n\[tls\]\n.*\n.*\n", ""),
+        (r"tcp = .*\ntls = .*\n\n\[tls\]\n.*\n.*\n", ""),
         (NODE_IPS[1], VIRTUAL_IP),
         ("/var/lib/sipherd", str(directory / "var")),
         ("cdr_file = .*\n", ""),

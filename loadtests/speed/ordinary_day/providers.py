@@ -131,6 +131,7 @@ class SipherdProvider(Provider):
             "^cdr_file = .*": f'cdr_file = "cdr.jsonl"\ncapacity = {calls}',
             "^urls = .*": f'urls = ["{self.database_url}"]\nmode = "{WRITE_BACK}"',
             r"^\[auth\]": f"[auth]\ncache = {phones}\nnonces = {2 * phones}",
+            "^tcp = .*": "",
             "192.0.2.10:5060": f"{server.host}:{server.port}",
             "192.0.2.10:5061": f"{server.host}:{tcp_port + 1}",
             "203.0.113.1": self.north,

@@ -92,7 +92,13 @@ class Request(RequestEditor):
     # -- authentication ----------------------------------------------------------------------------
 
     def authorize(
-        self, realm: str | None = None, *, www: bool | None = None, check_user: bool = True, password: str | None = None
+        self,
+        realm: str | None = None,
+        *,
+        www: bool | None = None,
+        check_user: bool = True,
+        password: str | None = None,
+        algorithms: Iterable[str] | None = None,
     ) -> Awaitable[User | None]:
         """Authenticate the sender by digest (RFC 3261 §22).
 
@@ -103,6 +109,8 @@ class Request(RequestEditor):
                 authenticated user's own address.
             password: Verify against this password, or "0x" followed by an HA1, instead of the
                 `subscriber` table. Pass "" for an unknown user, which always fails.
+            algorithms: The digest algorithms to offer, in this order, such as `["MD5"]`. No others are accepted.
+                Each must be in `[auth] algorithms`.
 
         Returns:
             The user; for a forwarded or transferred call, the user in `transferred_by`. None if the
@@ -111,6 +119,7 @@ class Request(RequestEditor):
 
         Raises:
             RuntimeError: `[auth]` is not enabled.
+            ValueError: One of `algorithms` is not configured.
 
         Example:
             user = await request.authorize()
@@ -118,21 +127,25 @@ class Request(RequestEditor):
                 return
         """
         encoded_realm = None if realm is None else encode_text(realm)
-        if password is not None or _is_ack(self._request):
-            encoded_password = encode_text(password or "")
-            awaitable = authenticate(self._request, encoded_realm, www, check_user, encoded_password)
+        if password is not None or algorithms is not None or _is_ack(self._request):
+            encoded_password = None if password is None else encode_text(password)
+            awaitable = authenticate(self._request, encoded_realm, www, check_user, encoded_password, algorithms)
             return MappedAwaitable(MissingAwaitDetector("authorize", awaitable), to_public_user)
         return make_authorization(self._request, encoded_realm, www, check_user, True)
 
-    def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
+    def challenge(
+        self, realm: str | None = None, *, www: bool | None = None, algorithms: Iterable[str] | None = None
+    ) -> None:
         """Send a digest challenge, whatever credentials the request has.
 
         Args:
             realm: The realm; by default the configured one or the user's domain.
             www: True sends 401, False 407. By default only REGISTER gets 401.
+            algorithms: The digest algorithms to offer, in this order. Each must be in `[auth] algorithms`.
 
         Raises:
             RuntimeError: `[auth]` is not enabled.
+            ValueError: One of `algorithms` is not configured.
 
         Example:
             request.challenge()
@@ -141,6 +154,8 @@ class Request(RequestEditor):
         auth = request.worker.features.get(Authentication)
         if auth is None:
             raise RuntimeError("challenge() needs [auth] enabled = true")
+        if algorithms is not None:
+            auth = auth.restrict_to(algorithms)
         as_registrar = request.method == "REGISTER" if www is None else www
         realm_bytes = as_bytes(realm) if realm else auth.realm_for_request(request, as_registrar)
         auth.challenge(request, as_registrar, realm_bytes, False)

@@ -9,6 +9,7 @@ the same hashes are computed.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -47,15 +48,18 @@ from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION, 
 from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import DigestVerifier, build_challenge
-from proxy.sip.digest_algorithms import ALGORITHMS_STRONGEST_FIRST, HASH_BY_ALGORITHM, MD5
+from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, ALGORITHMS_STRONGEST_FIRST, HASH_BY_ALGORITHM, MD5
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION, USER_AGENT
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 
 RETRY_AFTER_HEADER = b"Retry-After: 5\r\n"
 MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
-# baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
-_MD5_ONLY_USER_AGENTS = re.compile(rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))")
+# baresip before 3.12 (Debian 12 has 1.0), PJSIP before 2.11, Janus, Twinkle and agent-transport, by their User-Agent.
+_MD5_ONLY_USER_AGENTS = re.compile(
+    rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))|Janus WebRTC |Twinkle/|agent-transport/"
+)
+_MD5_ONLY_PREFIXES = (b"baresip", b"PJSUA", b"Janus", b"Twinkle", b"agent-")  # faster to test
 
 
 class AuthenticationRules:
@@ -72,8 +76,10 @@ class AuthenticationRules:
         calculate_ha1: bool = False,
         check_uri: bool = True,
         allow_rfc2069: bool = False,
+        keeps_order: bool = False,
     ) -> None:
-        self.algorithms = tuple(item for item in ALGORITHMS_STRONGEST_FIRST if item in algorithms)
+        order = dict.fromkeys(algorithms) if keeps_order else ALGORITHMS_STRONGEST_FIRST
+        self.algorithms = tuple(item for item in order if item in algorithms)
         self.realm = realm
         self.default_realm = default_realm
         self.qop = qop
@@ -105,6 +111,37 @@ class Authentication(Feature):
         self.digest_fast_path: Any = None
         # the algorithms for which at least one user has an HA1
         self.offered_algorithms = rules.algorithms
+
+    def restrict_to(self, algorithm_names: Iterable[str]) -> Authentication:
+        """Return a copy for one request that offers only these algorithms, in this order, and accepts no others.
+
+        Raise ValueError if there is none, or if one is not configured.
+        """
+        rules = self.rules
+        id_by_name = {ALGORITHM_NAME_BY_ID[each].decode(): each for each in rules.algorithms}
+        names = [*algorithm_names]
+        if not names or not id_by_name.keys() >= {*names}:
+            raise ValueError(f"algorithms must be a list of those in [auth] algorithms ({', '.join(id_by_name)})")
+        restricted_rules = AuthenticationRules(
+            algorithms=tuple(map(id_by_name.__getitem__, names)),
+            keeps_order=True,
+            realm=rules.realm,
+            default_realm=rules.default_realm,
+            qop=rules.qop,
+            use_domain=rules.use_domain,
+            calculate_ha1=rules.calculate_ha1,
+            check_uri=rules.check_uri,
+            allow_rfc2069=rules.allow_rfc2069,
+        )
+        return Authentication(
+            restricted_rules, self.nonce_issuer, self.used_nonces, self.user_lookup, self.challenge_watch
+        )
+
+    def user_for_aor(self, aor: bytes) -> User:
+        """Return the user who owns an AoR."""
+        name, _, domain = aor.rpartition(b"@")
+        is_own_realm = self.rules.use_domain or domain in self.user_lookup.worker.server_identity.domains.served
+        return User(name, self.rules.realm or (domain if is_own_realm else self.rules.default_realm), domain)
 
     def serves_realm(self, realm: bytes) -> bool:
         """Return True if `realm` is the digest realm that is set in the configuration."""
@@ -174,8 +211,8 @@ class Authentication(Feature):
         return self.realm_for_uri(request, _uri_to_check_for_ownership(request, as_registrar))
 
     def _credentials_for_realm(self, request: ServerRequest, header: int, realm: bytes) -> Credentials | None:
-        """Return the request's digest credentials for `realm` that use the strongest enabled
-        algorithm (RFC 3261 §22.3).
+        """Return the request's digest credentials for `realm` that use the first of the enabled
+        algorithms (RFC 3261 §22.3).
         """
         message = request.message
         best: Credentials | None = None
@@ -200,7 +237,7 @@ class Authentication(Feature):
     def challenge(
         self, request: ServerRequest, as_registrar: bool, realm: bytes, stale: bool, weaker_than_algorithm: int = 0
     ) -> None:
-        """Reply with one digest challenge per algorithm, strongest first (RFC 8760).
+        """Reply with one digest challenge per algorithm, the preferred one first (RFC 8760).
 
         The status is 401 if `as_registrar` is True, and otherwise 407. `stale` adds `stale=true`,
         which tells the phone to retry with the new nonce. If `weaker_than_algorithm` names an
@@ -516,7 +553,7 @@ class Authentication(Feature):
 def _supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
     user_agent = message.header(USER_AGENT) or b""
-    return user_agent.startswith((b"baresip", b"PJSUA")) and bool(_MD5_ONLY_USER_AGENTS.match(user_agent))
+    return user_agent.startswith(_MD5_ONLY_PREFIXES) and bool(_MD5_ONLY_USER_AGENTS.match(user_agent))
 
 
 def _user_part_equals(user: bytes, name: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Reports a REGISTER or INVITE whose digest challenge is not followed by usable credentials.
+"""Reports a REGISTER, INVITE or REFER whose digest challenge is not followed by usable credentials.
 
 A challenge keeps no state, so such a sender would leave no trace. The credentials may reach another worker, so success
 is read from the shared nonce table, and failure is announced to all workers.
@@ -28,6 +28,7 @@ _MAX_ANNOUNCEMENTS_PER_S = 32  # password guessing must not fill the inboxes
 _CHECK_INTERVAL_S = 1.0  # short, because a busy nonce table forgets
 _CREDENTIALS_TIMEOUT_S = 5.0  # allows for three retransmissions
 _MAX_CHALLENGE_BYTES = 4_096
+_REFER_REMEDY = "Connect the client by TCP or TLS, or list its user in `[auth] udp_refer_users`."
 _NONCE_PATTERN = re.compile(rb'nonce="([0-9a-f]{44})"')
 
 
@@ -69,7 +70,7 @@ class ChallengeWatch(TimerOwner):
 
     def on_challenge(self, request: ServerRequest, header_lines: bytes) -> None:
         """Watch the challenge with these header lines."""
-        if request.in_dialog or request.method not in ("REGISTER", "INVITE"):
+        if request.method != "REFER" and (request.in_dialog or request.method not in ("REGISTER", "INVITE")):
             return
         challenge = self._open_challenges.get(request.source.hostport)
         if challenge is None:
@@ -126,6 +127,15 @@ class ChallengeWatch(TimerOwner):
         try:
             sender, recipient = extract_user_at_host(message.from_uri), extract_user_at_host(message.to_uri)
         except BadMessage:
+            return
+        if message.method == "REFER":  # its call goes on, so the history has no failure to show
+            self._worker.log.warning(
+                "REFER challenge got no response",
+                source=source,
+                user=sender,
+                call_id=message.call_id,
+                remedy=_REFER_REMEDY,
+            )
             return
         event = HistoryEvent(EventKind.ABANDONED, self._worker.wall_ms, recipient, source=source, code=401, cause=cause)
         if message.method == "INVITE":

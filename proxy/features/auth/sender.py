@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.features.auth.authentication import Authentication, authorize
+from proxy.features.auth.known_transferor import find_known_transferor
 from proxy.features.auth.subscriber import is_suspended
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
 
@@ -26,6 +29,7 @@ async def authenticate(
     use_www_authenticate: bool | None = None,
     must_own_uri: bool = True,
     password: bytes | None = None,
+    algorithms: Iterable[str] | None = None,
 ) -> User | None:
     """Return the authenticated sender; None if the request was challenged or rejected.
 
@@ -38,6 +42,7 @@ async def authenticate(
             gets 401.
         must_own_uri: Whether the user must own the From URI (with 401, the To URI).
         password: The password to verify the credentials against. No subscriber is then looked up.
+        algorithms: The names of the digest algorithms to offer and accept, or None for the configured ones.
     """
     auth = request.worker.features.get(Authentication)
     if auth is None:
@@ -47,6 +52,10 @@ async def authenticate(
     # An ACK repeats its INVITE's credentials (RFC 3261 §22.1), which would count as wrong.
     if request.method == "ACK":
         return None
+    if algorithms is not None:
+        auth = auth.restrict_to(algorithms)
+    elif request.method == "REFER" and password is None and (known := await find_known_transferor(request, auth)):
+        return await _unless_suspended(request, auth, known)
     as_registrar = request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:

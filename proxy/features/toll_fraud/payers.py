@@ -11,13 +11,11 @@ from proxy.features.toll_fraud.parties import get_live_bindings, local_aor
 
 def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
     """Return the user who owns an AoR."""
-    name, _, domain = aor.rpartition(b"@")
     auth = worker.features.get(Authentication)
-    if auth is None:
-        return User(name, domain, domain)
-    is_own_realm = auth.rules.use_domain or domain in worker.server_identity.domains.served
-    realm = auth.rules.realm or (domain if is_own_realm else auth.rules.default_realm)
-    return User(name, realm, domain)
+    if auth is not None:
+        return auth.user_for_aor(aor)
+    name, _, domain = aor.rpartition(b"@")
+    return User(name, domain, domain)
 
 
 def user_billed_for_parking_recall(worker: WorkerContext, record: Dialog, target: bytes) -> User | None:

@@ -88,6 +88,7 @@ class Agent(SimpleAgent):
         self.contact = f"sip:{user or 'peer'}@{self.hostport}"
         self.credentials = Credentials(user, PASSWORD, ("MD5",)) if domain else None
         self.status = 200
+        self.connection = 0  # the number of its TCP connection to a `Site`; 0 means UDP
         self.response_contact = ""  # instead of `contact`
         self.stops_at_ringing = False
         self.received: list[Message] = []
@@ -146,7 +147,8 @@ def tutorial_policy() -> str:
 class Site:
     """A simulated provider with four users, a carrier, a PBX, an edge proxy and an outsider."""
 
-    def __init__(self, directory: Path, policy: str = "", tracked: bool = True) -> None:
+    def __init__(self, directory: Path, policy: str = "", tracked: bool = True, settings: str = "") -> None:
+        (directory / "sipherd.toml").write_text(settings)
         (directory / "policy.py").write_text(policy or tutorial_policy())
         members = {"carriers": CARRIER, "mobile": CARRIER, "voicemail": VOICEMAIL}
         members |= {"pbx": PBX, "edge": EDGE, "named": "sip.carrier.example"}
@@ -155,6 +157,7 @@ class Site:
         names |= {"sip.carrier.example": ["192.0.2.51:5060"], "pbx.example": [f"{PBX}:5060"]}
         self.kit = PolicyKit(
             directory / "policy.py",
+            settings=directory / "sipherd.toml" if settings else None,
             domains=["example.com", "example.net"],
             listeners=[f"{SERVER}:5060", "[2001:db8::100]:5060"],
             users=dict.fromkeys((ALICE, BOB, CAROL, DAVE), PASSWORD),
@@ -183,7 +186,11 @@ class Site:
 
     def send(self, agent: Agent, data: bytes) -> None:
         """Hand a message to the server."""
-        self._queue += self.kit.world.deliver(data, address(agent.hostport))
+        source, listener = agent.hostport, 0
+        if agent.connection:
+            source += f";transport=tcp;flow={agent.connection}"
+            listener = self.worker.server_identity.listener_by_socket[f"{SERVER}:5060;transport=tcp".encode()]
+        self._queue += self.kit.world.deliver(data, address(source), listener)
 
     def until(self, condition: Callable[[], Any]) -> Any:
         """Deliver messages until none is left; return what `condition` returns then."""

@@ -68,7 +68,7 @@ def list_decisions(made: ConversionResult) -> list[str]:
     return [f"{each.source_line.text.strip()}  <- {each.report_entry.explanation}" for each in rows]
 
 
-def _build_kit(case: Case, directory: Path) -> PolicyKit:
+def build_kit(case: Case, directory: Path) -> PolicyKit:
     """Return a kit with the rows that a real server would load from the case's database."""
     if DATABASE_URL not in case.head:
         return PolicyKit(settings=directory / "sipherd.toml")
@@ -105,7 +105,7 @@ def compare_case(case: Case, directory: Path, expected: list[list[ScenarioStep]]
     """Play a case that is converted in `directory`. Return its differences from Kamailio's steps."""
     if errors := lint_errors(directory):
         return errors
-    kit = _build_kit(case, directory)
+    kit = build_kit(case, directory)
     player = ScenarioPlayer(KitNetwork(kit), DOMAIN, call_label(case))
     ignored = case.marks.get("ignore", "$^")
     for scenario, theirs in zip(case.scenarios, expected, strict=True):

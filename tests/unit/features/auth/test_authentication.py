@@ -168,6 +168,9 @@ BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
         (BOTH, b"PJSUA v2.11 Linux-5.4", [b"SHA-256", b"MD5"]),
         (BOTH, b"PJSUA v2.9 win32", [b"MD5"]),
         (BOTH, b"PJSUA v1.16 win32", [b"MD5"]),
+        (BOTH, b"Janus WebRTC Server SIP Plugin 0.0.8", [b"MD5"]),
+        (BOTH, b"Twinkle/1.10.2", [b"MD5"]),
+        (BOTH, b"agent-transport/0.1.0", [b"MD5"]),
         (BOTH, b"webaresip v1.0.0", [b"SHA-256", b"MD5"]),
     ],
 )

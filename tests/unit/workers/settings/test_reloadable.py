@@ -128,6 +128,8 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
 }
 # fmt: on
 TESTED_ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
+    ("auth", "algorithm_order"): "test_algorithm_choice.py",
+    ("auth", "udp_refer_users"): "test_known_transferor.py",
     ("dialog", "lamps_show_callers"): "the notifier",
     ("dialog", "race_condition_timeout"): "the timekeeper",
     ("dialog", "renegotiate"): "control, which transfers calls",
