@@ -41,6 +41,7 @@ class Leg:
     invite_final_status: int = 0  # of the initial INVITE
     final_response_at: float = 0.0
     first_acked_at: float = 0.0
+    received_ack_count: int = 0  # without retransmissions
     last_acked_at: float = 0.0  # later than `first_acked_at` if the 2xx was retransmitted
     ended_at: float = 0.0
     end_cause: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
@@ -467,6 +468,7 @@ class UserAgent:
         leg = server.leg
         if leg is not None and server.is_retransmitting:
             leg.apply_sdp(ack)
+            leg.received_ack_count += 1
         server.is_retransmitting = False
         if leg is not None and leg.invite is server:
             leg.last_acked_at = self.scheduler.now

@@ -95,9 +95,10 @@ class AudioStream:
 
     def on_sdp(self, sdp: str) -> None:
         """Send to the address in an offer or an answer from now on."""
-        address, port = _ADDRESS_PATTERN.search(sdp), _PORT_PATTERN.search(sdp)
-        if address and port:
-            self.destinations.append((address[1], int(port[1])))
+        addresses, port = _ADDRESS_PATTERN.findall(sdp), _PORT_PATTERN.search(sdp)
+        if addresses and port:
+            # The address of the media section overrides that of the session (RFC 8866 §5.7).
+            self.destinations.append((addresses[-1], int(port[1])))
             self.last_sdp = sdp
 
     def hears(self, sender: AudioStream, since: float) -> bool:
@@ -107,6 +108,9 @@ class AudioStream:
     def admits(self, source: Endpoint) -> bool:
         """Return True if a packet from `source` is played."""
         return source in self.destinations
+
+    def on_payload(self, payload: bytes) -> None:
+        """Examine the samples of a received packet. Most tests need only its arrival."""
 
     def protect(self, packet: bytes) -> bytes:
         """Return a packet as it is sent."""
@@ -130,6 +134,7 @@ class AudioStream:
                     _, _, sequence, _, ssrc = _RTP_HEADER.unpack_from(packet)
                     is_late = (self._empty_polls - 2) * self._interval_s > _MAX_DELAY_S
                     self.reception.on_packet(now, ssrc, sequence, is_late)
+                    self.on_payload(packet[_RTP_HEADER.size :])
                     self._empty_polls = 0
         self._empty_polls += 1
 

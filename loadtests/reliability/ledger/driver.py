@@ -16,7 +16,7 @@ from loadtests.reliability.ledger.traffic import Call
 from loadtests.reliability.ledger.violations import Excuse, excuse_split_brain, excuse_unreplicated_change
 
 MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
-_MEDIA_RECOVERY_S: Final = 5.0  # includes one retry of a re-INVITE after glare
+MEDIA_RECOVERY_S: Final = 5.0  # includes one retry of a re-INVITE after glare
 # After the last fault. A call whose final response was lost in an outage rings until timer C, also on a single node.
 _CALL_DRAIN_TIMEOUT_S: Final = 220.0
 _AUDIT_INTERVAL_S: Final = 2.0
@@ -54,7 +54,7 @@ def audit_calls(
         return any(call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods)
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    recoveries = [(lost_at, lost_at + _MEDIA_RECOVERY_S) for lost_at in pair.relay_loss_times]
+    recoveries = [(lost_at, lost_at + MEDIA_RECOVERY_S) for lost_at in pair.relay_loss_times]
     excuses = excuse_unreplicated_change(was_unreplicated), excuse_split_brain(was_in_split_brain), *more_excuses
     return audit.audit_traffic(network.traffic, audit.read_cdrs(files), excuses, recoveries)
 

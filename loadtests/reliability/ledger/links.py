@@ -27,8 +27,15 @@ _WEBSOCKET_UPGRADE: Final = (
 class DatagramLink:
     """A UDP socket. Its key in `selector` has the function to call when it is ready."""
 
-    def __init__(self, agent: UserAgent, selector: selectors.BaseSelector, deliver: Callable[[bytes], object]) -> None:
+    def __init__(
+        self,
+        agent: UserAgent,
+        selector: selectors.BaseSelector,
+        deliver: Callable[[bytes], object],
+        server: str = VIRTUAL_IP,
+    ) -> None:
         self._selector, self._deliver = selector, deliver
+        self._server_address = server, PORT_BY_TRANSPORT["udp"]
         self._socket = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 4 << 20)  # a carrier has thousands of calls
         self._socket.bind(agent.address)
@@ -36,7 +43,7 @@ class DatagramLink:
 
     def send(self, data: bytes) -> None:
         with suppress(OSError):  # no node has the address
-            self._socket.sendto(data, (VIRTUAL_IP, PORT_BY_TRANSPORT["udp"]))
+            self._socket.sendto(data, self._server_address)
 
     def close(self) -> None:
         self._selector.unregister(self._socket)
