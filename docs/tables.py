@@ -30,12 +30,14 @@ SAMPLE_OVERRIDES = {
     ("node", "domains"): ["127.0.0.1", "localhost"],
     ("node", "runtime_dir"): "../var",
     ("node", "protected_mode"): True,
+    ("auth", "algorithms"): ["MD5"],
     ("control", "token_closes_mi"): True,
     ("routing", "script"): "routing.py",
 }
 FILE_HEADER = """\
-# All sipherd settings with their defaults. Only `domains`, `runtime_dir`, `protected_mode`, `script` and
-# `token_closes_mi` differ, so keep these five. You can omit any other setting that you do not change.
+# All sipherd settings with their defaults. Only `domains`, `runtime_dir`, `protected_mode`, `script`,
+# `algorithms` and `token_closes_mi` differ, so keep these six. You can omit any other setting that
+# you do not change.
 # Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
 # every error with its line number.
 # Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations

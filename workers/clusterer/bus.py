@@ -242,6 +242,11 @@ class ClusterBus:
         """True if there is at least one peer connection whose most recent send failed."""
         return len(self._send_failing_since) > 0
 
+    def is_connected(self, node: int) -> bool:
+        """Return True if a peer has accepted this node's connection, whether or not it responds."""
+        socket = self._dealer_sockets.get((node, HEARTBEAT_SOCKET_ID))
+        return socket is not None and socket.poll(0, zmq.POLLOUT) != 0
+
     def reopen_failed_connections(self, now: int) -> None:
         """Reopen the connections on which sending has failed for a while.
 

@@ -18,6 +18,10 @@ class LinkDiagnosis:
         self._rejections: dict[int, tuple[str, int]] = {}  # by node: the fault and its expiry
         self._wrong_key_count = self._wrong_key_until = 0
 
+    def is_running(self, node: int, now: int) -> bool:
+        """Return True if a peer has accepted a connection, or if a handshake with it has recently been rejected."""
+        return now < self._rejections.get(node, ("", 0))[1] or self._topology.peer_connections.is_connected(node)
+
     def find_faults(
         self, rejected_hosts: Collection[str], rejecting_peers: Collection[int], now: int
     ) -> dict[int, str]:

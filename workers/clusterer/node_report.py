@@ -11,6 +11,8 @@ from workers.clusterer.fingerprints import POLICY
 from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
 
 _MAX_LISTED_SETTINGS: Final = 8
+_APPLY_ADVICE: Final = "run `sipherd cluster apply` on the node that has the right one"
+_RELOAD_ADVICE: Final = "give both the same file, and run `sipherd reload` on each"
 MAINTENANCE_FAULT: Final = NodeFault(ProblemKind.MAINTENANCE, "maintenance is on")
 
 
@@ -27,6 +29,9 @@ class NodeReport(BaseModel):
     runs_vrrp: bool = False
     faults: list[str] = []
     fault_kinds: list[str] = []  # the `ProblemKind` of each fault; version 1.2 sends none
+    sip_addresses: list[str] = []  # that its UDP listeners advertise, its home first; version 1.2 sends none
+    bound_addresses: list[str] = []  # of those listeners
+    peer_homes: dict[int, str] = {}  # the SIP address that it has for each node
 
     def list_faults(self) -> list[NodeFault]:
         """Return the faults with their kinds."""
@@ -42,12 +47,19 @@ class NodeReport(BaseModel):
         ]
 
     @property
+    def home_candidates(self) -> list[str]:
+        """The addresses that `[cluster] homes` may have for the node."""
+        return [*self.sip_addresses, *self.bound_addresses]
+
+    @property
     def is_in_maintenance(self) -> bool:
         """True if the operator keeps the node out of service."""
         return any(fault.kind == ProblemKind.MAINTENANCE for fault in self.list_faults())
 
 
-def find_report_problems(own_id: int, reports: Mapping[int, NodeReport]) -> Iterator[ReadinessProblem]:
+def find_report_problems(
+    own_id: int, reports: Mapping[int, NodeReport], has_ssh: bool = True
+) -> Iterator[ReadinessProblem]:
     """Yield the failover problems in the nodes' reports, which include this node's own."""
     own = reports[own_id]
     reports = {node: report for node, report in sorted(reports.items()) if report.site == own.site}
@@ -59,7 +71,7 @@ def find_report_problems(own_id: int, reports: Mapping[int, NodeReport]) -> Iter
         nodes = "nodes {} and {}".format(*sorted((own_id, node)))
         names = {name for name, _ in own.fingerprints.items() ^ report.fingerprints.items()}
         if POLICY in names and own.python == report.python:
-            advice = "run `sipherd cluster apply` on the node that has the right one"
+            advice = _APPLY_ADVICE if has_ssh else _RELOAD_ADVICE
             yield ReadinessProblem(ProblemKind.DIFFERENCE, node, f"the policy differs between {nodes}: {advice}")
         for name in sorted(names - {POLICY})[:_MAX_LISTED_SETTINGS]:
             yield ReadinessProblem(ProblemKind.DIFFERENCE, node, f"{name} differs between {nodes}")

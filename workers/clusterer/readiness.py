@@ -1,13 +1,14 @@
 """Determines whether a failover would succeed now, and if not, why.
 
 The result is only reported. It never changes the node's health, because a difference between two nodes does not say
-which of them is right. Only the main cluster takes part, because further clusters span other sites.
+which of them is right. Only the main cluster takes part, because further clusters span other sites. Their nodes get the
+report only for its SIP addresses.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from ipaddress import ip_address
 from typing import Any, Final
 
@@ -21,7 +22,9 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
 from workers.clusterer.fingerprints import compute_fingerprints
+from workers.clusterer.homes import HomeDirectory
 from workers.clusterer.lease.status import describe_leases, find_lease_faults, list_addresses_of_silent_holders
+from workers.clusterer.link_faults import LinkDiagnosis
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
@@ -31,6 +34,7 @@ from workers.settings.config_warnings import without_ignored
 from workers.settings.sections import Config
 from workers.system import keepalived
 from workers.system.pair_services import find_service_faults
+from workers.system.ssh_client import has_ssh_client
 from workers.system.systemd_units import SystemdUnits
 from workers.system.version import VERSION
 
@@ -44,10 +48,12 @@ _EMPTY_REPORT: Final = NodeReport()
 class FailoverReadiness:
     """Exchanges node reports with the peers, and evaluates them."""
 
-    def __init__(self, topology: ClusterTopology, tags: SharingTagManager) -> None:
+    def __init__(self, topology: ClusterTopology, tags: SharingTagManager, links: LinkDiagnosis) -> None:
         self._topology, self._context = topology, topology.process_context
         self._list_local_virtual_ips, self._lease_keeper = tags.list_local_virtual_ips, tags.lease_keeper
         self._own_report = NodeReport()
+        self._homes = HomeDirectory(topology, links)
+        self._has_ssh = has_ssh_client()
         self._peer_reports: dict[int, tuple[NodeReport, int]] = {}  # with their expiry times
         self._fingerprinted_config: Config | None = None
         self._next_report_at = self._next_fingerprint_at = 0
@@ -73,12 +79,13 @@ class FailoverReadiness:
         reachable = {node: link for node, link in cluster.link_by_peer.items() if link.next_hop_node_id}
         has_moved = self._list_local_virtual_ips() != self._own_report.virtual_ips
         if now >= self._next_report_at or has_moved or config is not self._fingerprinted_config:
-            self._next_report_at, self._own_report = now + REPORT_INTERVAL_MS, self._build_report(now)
-            for link in reachable.values():
-                cluster.outbox.send_frame(link, FrameKind.NODE_REPORT, 0, self._own_report.model_dump_json().encode())
-        reports = {
-            node: each for node, (each, until) in self._peer_reports.items() if node in reachable and now < until
-        }
+            self._next_report_at, self._own_report = (
+                now + REPORT_INTERVAL_MS,
+                self._homes.announce(self._build_report(now)),
+            )
+            for member, link in self._find_reachable_peers().values():
+                member.outbox.send_frame(link, FrameKind.NODE_REPORT, 0, self._own_report.model_dump_json().encode())
+        reports = self._select_reports(reachable, now)
         reports[config.node.id] = self._own_report
         problems = [*self._find_peer_problems(cluster, link_faults, now), *self._find_tag_problems(cluster)]
         if unknown := sorted(reachable.keys() - reports.keys()):
@@ -86,7 +93,7 @@ class FailoverReadiness:
             problems += (ReadinessProblem(ProblemKind.UNCHECKED, node, f"node {node} {reason}") for node in unknown)
         else:
             problems += find_address_problems(self._list_addresses_to_locate(reports, now), reports)
-        problems += find_report_problems(config.node.id, reports)
+        problems += find_report_problems(config.node.id, reports, self._has_ssh)
         texts = without_ignored(config, [problem.text for problem in problems])
         self._problem_since = {text: self._problem_since.get(text, now) for text in texts}
         return {
@@ -106,6 +113,20 @@ class FailoverReadiness:
                 for node in sorted([config.node.id, *cluster.link_by_peer])
             ],
         }
+
+    def describe_homes(self, now: int) -> dict[str, Any]:
+        """Return the `homes` part of the clusterer's status. Call `tick` first."""
+        if not self._own_report.sip_addresses:
+            return {}
+        return self._homes.update(self._own_report, self._select_reports(self._find_reachable_peers(), now), now)
+
+    def _find_reachable_peers(self) -> dict[int, tuple[Cluster, PeerLink]]:
+        """Return one link to each reachable node of any cluster, in the main cluster if possible."""
+        clusters = reversed(self._topology.clusters.values())
+        return {node: (x, link) for x in clusters for node, link in x.link_by_peer.items() if link.next_hop_node_id}
+
+    def _select_reports(self, nodes: Container[int], now: int) -> dict[int, NodeReport]:
+        return {node: each for node, (each, until) in self._peer_reports.items() if node in nodes and now < until}
 
     def _list_addresses_to_locate(self, reports: dict[int, NodeReport], now: int) -> list[str]:
         """Return the virtual IPs, except those that no report has because an unreachable peer serves them."""

@@ -24,6 +24,7 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import (
     STATUS_KEY_FOR_ADDRESS_OBSTACLES,
     STATUS_KEY_FOR_HEALTHIER_NODE_ID,
+    STATUS_KEY_FOR_HOMES,
     STATUS_KEY_FOR_LEASE_RANKS,
     STATUS_KEY_FOR_OUTAGES,
 )
@@ -76,7 +77,7 @@ class ClusterStatusReporter:
         self, topology: ClusterTopology, command_results: dict[str, str], tags: SharingTagManager | None = None
     ) -> None:
         self._tags, self._link_diagnosis = tags, LinkDiagnosis(topology)
-        self._readiness = None if tags is None else FailoverReadiness(topology, tags)
+        self._readiness = None if tags is None else FailoverReadiness(topology, tags, self._link_diagnosis)
         self._link_faults: dict[int, str] = {}
         self._topology = topology
         self._control_command_results = command_results  # results of control commands
@@ -192,6 +193,7 @@ class ClusterStatusReporter:
             page_data[STATUS_KEY_FOR_ADDRESS_OBSTACLES] = self._tags.list_address_obstacles(now)
             page_data |= self._report_leases(now)
             page_data["failover"] = self._readiness.tick(now, self._link_faults)
+            page_data[STATUS_KEY_FOR_HOMES] = self._readiness.describe_homes(now)
         try:
             page.write(orjson.dumps(page_data))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running

@@ -43,7 +43,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.connections import BufferedSocketStream
-from workers.control.health import HealthStatus, collect_health_check_inputs, evaluate_current_health
+from workers.control.health import HealthCheckResult, HealthStatus, collect_health_check_inputs, evaluate_current_health
 from workers.control.http_endpoint import (
     REQUEST_READ_TIMEOUT_S,
     HttpEndpoint,
@@ -62,7 +62,7 @@ from workers.control.statistics import (
 from workers.control.task_metrics import collect_task_metrics
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
-from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM
+from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM, STATUS_KEY_FOR_HOMES
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import PROC_NET_UDP_FILES, format_proc_net_address, is_local_address, read_proc_file
 from workers.system.version import VERSION
@@ -530,7 +530,7 @@ METRICS_CACHE_TTL_S: Final = 1.0
 _METRICS_PATH: Final = b"/metrics"
 _HEALTH_PATH: Final = b"/health"
 _LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
-_READINESS_PATH: Final = b"/ready"  # unlike /health, fails on a standby that lacks the virtual IP
+_READINESS_PATH: Final = b"/ready"  # unlike /health, also fails until the node has joined its cluster
 _ALLOWED_HTTP_METHODS_BY_PATH: Final = {
     _METRICS_PATH: (b"GET", b"HEAD"),
     _HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
@@ -606,10 +606,17 @@ class MetricsEndpoint(HttpEndpoint):
         health = evaluate_current_health(self._health_check_inputs)
         if path == _LIVENESS_PATH:
             return health.status is not HealthStatus.NOT_SERVING, health.reason
-        if path == _READINESS_PATH:
-            for host in self._process_context.config.listen.hosts:
-                if not is_local_address(host):
-                    return False, f"the address {host} is not assigned to this host"
-            if read_health_indicator(self._process_context.tables.periodic_task_runs, AWAITS_DATABASE_KEY):
-                return False, "the database has not been reached since the start"
+        if path == _READINESS_PATH and (obstacle := next(self._find_obstacles_to_readiness(health), "")):
+            return False, obstacle
         return health.is_ready, health.reason
+
+    def _find_obstacles_to_readiness(self, health: HealthCheckResult) -> Iterator[str]:
+        config = self._process_context.config
+        # A standby that was not ready would block every rollout and drain.
+        virtual_ips = {str(address) for address in config.cluster.virtual_ips.values()}
+        for host in config.listen.hosts:
+            if host not in virtual_ips and not is_local_address(host):
+                yield f"the address {host} is not assigned to this host"
+        if read_health_indicator(self._process_context.tables.periodic_task_runs, AWAITS_DATABASE_KEY):
+            yield "the database has not been reached since the start"
+        yield from (health.cluster_status or {}).get(STATUS_KEY_FOR_HOMES, {}).get("not_ready", ())

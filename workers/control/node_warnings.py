@@ -15,6 +15,7 @@ from proxy.features.gateways.registration import (
 from proxy.features.media.relay_audio import is_suspected_row
 from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
+from workers.runtime.health_problems import STATUS_KEY_FOR_HOMES
 from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.system.clocks import wall_ms
@@ -75,7 +76,8 @@ def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Itera
 
 
 def failover_warnings(context: ChildProcessContext) -> list[str]:
-    """Return a warning for each lasting obstacle to a failover."""
+    """Return a warning for each lasting obstacle to a failover, and for each wrong entry in `[cluster] homes`."""
     page = context.tables.cluster_status
     status = orjson.loads(page.read() or b"{}") if page is not None else {}
-    return [f"not ready for a failover: {problem}" for problem in status.get("failover", {}).get("lasting", ())]
+    obstacles = [f"not ready for a failover: {problem}" for problem in status.get("failover", {}).get("lasting", ())]
+    return [*obstacles, *status.get(STATUS_KEY_FOR_HOMES, {}).get("warnings", ())]

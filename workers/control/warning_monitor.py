@@ -25,6 +25,7 @@ from workers.runtime.gateways import GatewayDefinitionSource
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
 from workers.settings.policy_script import run_script
 from workers.settings.stir_warnings import find_signing_certificate_warnings
+from workers.system.ssh_client import has_ssh_client
 
 if TYPE_CHECKING:
     from workers.control.child_processes import ForkedProcessRunner
@@ -100,7 +101,7 @@ class WarningMonitor:
         self._publish(now)
 
     def _changed_file_warnings(self) -> Iterator[str]:
-        command = "cluster apply" if self._context.config.cluster.shared_key else "reload"
+        command = "cluster apply" if self._context.config.cluster.shared_key and has_ssh_client() else "reload"
         for path in (self._context.config.path, self._context.config.routing.script):
             try:
                 content = path.read_bytes()

@@ -14,6 +14,7 @@ from proxy.api.branch_hook import BranchHook
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.auth.known_transferor import UdpReferUsers
 from proxy.features.caller_id.claims import InDialogScreening
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.leg_guard import LegGuard
@@ -64,6 +65,7 @@ def install_reloadable_features(worker: WorkerContext, config: Config, resources
     apply_stir_settings(config.stir, worker, resources.secret, resources.download_certificate)
     is_protected = config.node.protected_mode and not config.auth.enabled
     worker.features[ProtectedMode] = ProtectedMode() if is_protected else None
+    worker.features[UdpReferUsers] = UdpReferUsers(config.auth.udp_refer_users)
     apply_worker_limits(config, worker)
     worker.features[PolicyServices].tables = build_script_tables(config, resources.script_tables, worker)
     if LegGuard in worker.features:

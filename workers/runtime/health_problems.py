@@ -37,6 +37,8 @@ STATUS_KEY_FOR_ADDRESS_OBSTACLES: Final = "address_obstacles"
 STATUS_KEY_FOR_LEASE_RANKS: Final = "lease_ranks"
 # in the clusterer's status: for each virtual IP that no node seems to serve, why that is and what to do
 STATUS_KEY_FOR_OUTAGES: Final = "outages"
+# in the clusterer's status: the nodes' SIP addresses and their problems, as `HomeDirectory.update` returns them
+STATUS_KEY_FOR_HOMES: Final = "homes"
 
 
 class LeaseRank(enum.IntEnum):

@@ -211,7 +211,8 @@ class ClusterMembershipSettings(SettingsSection):
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
         RELOADABLE,
     ] = Field(default={})
-    """SIP addresses, each with the nodes whose registered phones are reached through it; see
+    """SIP addresses, each with the nodes whose registered phones are reached through it. It overrides the addresses
+    that the nodes announce, and is checked against them; see
     docs/ha-data-centres.md#routing-calls-through-the-phones-home-site. A reload can change the entries, but cannot
     add the first or remove the last.
     """

@@ -62,9 +62,9 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
         _sibling("url", "apple_key", "google_account"): "seconds max_expires calls at_once",
     },
     "auth": {
-        NOTHING: "enabled use_domain",
-        _any_of("auth", "enabled"): """realm algorithms qop allow_rfc2069 check_uri nonce_lifetime bind_source nonces
-            calculate_ha1""",
+        NOTHING: "enabled use_domain algorithms",  # the sample file sets `algorithms` for when it is enabled
+        _any_of("auth", "enabled"): """realm qop allow_rfc2069 check_uri nonce_lifetime bind_source nonces
+            calculate_ha1 algorithm_order udp_refer_users""",
         _DATABASE: "cache cache_ttl negative_ttl stale_seconds",  # aliases are cached too
     },
     "routing": {NOTHING: "script answer_seconds ring_timeout_restart forward_503 emergency"},
@@ -108,7 +108,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     },
     GATEWAY: {
         NOTHING: """uri each_address enabled weight priority calls per_second user sources listener our_name username
-            register_seconds attrs description""",
+            register_seconds attrs description outbound_proxy""",
         Requirement("the dialled number, which user replaces", lambda _, own: not own.user): "prefix strip",
         _sibling("username"): "password",
         _sibling("register_seconds"): "aor registrar contact contact_params third_party_registrant",

@@ -60,7 +60,7 @@ def private_address_warnings(config: Config) -> Iterator[str]:
 
 def _listeners_towards_public_gateway(listen: ListenSettings, gateway: GatewaySettings) -> list[Endpoint]:
     """Return the listeners whose address a gateway may get; none if it is private or gets a host name instead."""
-    uri = parse_uri(gateway.uri.encode())
+    uri = parse_uri(gateway.next_hop_uri.encode())
     host = uri.host.decode().strip("[]").removesuffix(".")
     transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
     listeners = [*(listen.by_transport.get(transport) or listen.udp)]

@@ -55,15 +55,17 @@ def _credential_mistakes(gateway: GatewaySettings) -> Iterator[str]:
 
 
 def _address_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:
-    uri = parse_uri(gateway.uri.encode())
+    uri = parse_uri(gateway.next_hop_uri.encode())
+    name = "outbound_proxy" if gateway.outbound_proxy else "uri"
     host = uri.host.decode().strip("[]")
     transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
     listeners = config.listen.by_transport.get(transport, ())
     if not listeners:
-        yield f"uri cannot be reached without a [listen] {transport} address to send from"
+        yield f"{name} cannot be reached without a [listen] {transport} address to send from"
     elif ":" in host and not any(":" in listener.host for listener in listeners):
-        yield f"uri cannot be reached without an IPv6 address in [listen] {transport}"
+        yield f"{name} cannot be reached without an IPv6 address in [listen] {transport}"
     elif transport == "udp" and any((host, uri.port or SIP_PORT) == (item.host, item.port) for item in listeners):
-        yield "uri is this server's own address, so its calls loop"
+        yield f"{name} is this server's own address, so its calls loop"
     elif uri.port == _TLS_PORT and transport == "udp" and not uri.transport:
-        yield "uri has the port of TLS, but is reached over UDP: add ;transport=tls, or ;transport=udp if that is right"
+        advice = "add ;transport=tls, or ;transport=udp if that is right"
+        yield f"{name} has the port of TLS, but is reached over UDP: {advice}"

@@ -84,4 +84,5 @@ def build_auth_rules(config: Config, host: bytes) -> AuthenticationRules:
         calculate_ha1=settings.calculate_ha1,
         check_uri=settings.check_uri,
         allow_rfc2069=settings.allow_rfc2069,
+        keeps_order=settings.algorithm_order == "listed",
     )

@@ -508,7 +508,9 @@ class SimulatedNode:
 
         unused = ("set_peers", "authenticate_peers", "reopen_failed_connections")
         return SimpleNamespace(
-            **dict.fromkeys((*unused, "pop_rejected_client_addresses", "pop_peers_that_rejected_our_auth"), ignore),
+            **dict.fromkeys(
+                (*unused, "is_connected", "pop_rejected_client_addresses", "pop_peers_that_rejected_our_auth"), ignore
+            ),
             poller=SimpleNamespace(register=ignore),
             traffic_counters=Counter(),
             is_sending_to_any_peer_failing=False,

@@ -118,6 +118,7 @@ class World:
         for name in ("set_peers", "authenticate_peers", "reopen_failed_connections", "close"):
             setattr(self, name, lambda *_, name=name: self.call_counts.update([name]))
         self.pop_rejected_client_addresses = self.pop_peers_that_rejected_our_auth = list
+        self.is_connected = lambda _: False
 
     def join(self, cluster: Cluster) -> None:
         """Create node 2 as a member of `cluster`."""

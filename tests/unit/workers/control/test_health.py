@@ -59,6 +59,7 @@ from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
 from workers.runtime.revision import ConfigReloadCoordinator
+from workers.settings.cluster import ClusterSettings
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -683,6 +684,16 @@ def test_node_without_its_address_is_not_ready(context, pages, monkeypatch):
     endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/ready", b"/live")]
     assert statuses == [200, 503, 200]
+
+
+def test_standby_without_the_virtual_ip_is_ready(context, pages, monkeypatch):
+    monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+    monkeypatch.setattr(metrics, "is_local_address", lambda host: False)
+    cluster = {"bind": "tcp://10.0.0.1", "peers": {2: "tcp://10.0.0.2"}, "insecure": True}
+    cluster["tags"] = {"vip": {"address": context.config.listen.hosts[0]}}
+    context.config = context.config.model_copy(update={"cluster": ClusterSettings.model_validate(cluster)})
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
+    assert asyncio.run(endpoint.handle_request(b"/ready")).status == 200
 
 
 def test_message_counters_and_latency_histograms(full_node):
