@@ -1,4 +1,4 @@
-# One node with authentication and CDRs behind published ports; see docs/containers.md.
+# One node with authentication and CDRs on the host's network; see docs/containers.md.
 services:
   sipherd:
     image: sipherd
@@ -6,7 +6,8 @@ services:
     entrypoint: [sh, -ec, "sipherd db create; exec sipherd run"]
     environment:
       PUBLIC_IP: ${PUBLIC_IP:?set it to the address at which phones reach this host}
-    ports: ["5060:5060/udp", "5060:5060/tcp"]
+    # With published ports, phones that send while the container is being replaced would lose their source addresses.
+    network_mode: host
     volumes: ["./compose.toml:/etc/sipherd/sipherd.toml:ro", "state:/var/lib/sipherd"]
     restart: unless-stopped
     stop_grace_period: 30s

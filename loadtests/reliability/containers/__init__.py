@@ -1,0 +1,1 @@
+"""The commands of docs/containers.md on a real Docker engine and a real Kubernetes."""
