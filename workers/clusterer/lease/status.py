@@ -8,7 +8,6 @@ from typing import Any, Final
 from proxy.cluster.lease.connectivity import Reach
 from proxy.cluster.lease.messages import AddressProbe
 from proxy.cluster.lease.table import Reason, State
-from proxy.cluster.lease.timing import NEVER
 from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.lease.tag_lease import TagLease
 from workers.clusterer.node_report import MAINTENANCE_FAULT
@@ -96,13 +95,13 @@ def find_lease_faults(keeper: LeaseKeeper, now: int) -> Iterator[NodeFault]:
 
 
 def _has_address_fallen_silent(tag_lease: TagLease, now: int) -> bool:
-    """Return True if a peer holds the lease, and its virtual IP has responded to this node before but does no longer.
+    """Return True if a peer holds the lease, and its virtual IP has responded to probes before but does no longer.
 
     That moves no address, because a firewall between the nodes looks the same as one in front of the phones.
     """
     probes = tag_lease.seen.address_probes
     is_held_by_peer = tag_lease.lease.find_holder(now) not in (0, tag_lease.seen.node)
-    has_fallen_silent = probes.confirmed_at != NEVER and probes.sent_at - probes.silent_since >= _SILENT_ADDRESS_MS
+    has_fallen_silent = tag_lease.has_address_responded and probes.sent_at - probes.silent_since >= _SILENT_ADDRESS_MS
     return is_held_by_peer and has_fallen_silent
 
 

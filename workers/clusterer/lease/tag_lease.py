@@ -9,8 +9,9 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.lease.comparison import has_just_missed_probe
 from proxy.cluster.lease.lease import Lease
+from proxy.cluster.lease.messages import AddressProbe
 from proxy.cluster.lease.observations import Observations
-from proxy.cluster.lease.table import State, Transition
+from proxy.cluster.lease.table import Condition, State, Transition
 from proxy.cluster.lease.timing import (
     NEVER,
     OVERDUE_MS,
@@ -67,6 +68,7 @@ class TagLease:
         self.verdict = VerdictTracker(now)
         self.rank = LeaseRank.ELIGIBLE if self.lease.is_active else LeaseRank.DENIED
         self.outage_at = now + _FIRST_OUTAGE_AFTER_MS  # from when it counts as an outage if no node serves the address
+        self.has_address_responded = False  # to the probes of this node or of a peer, at any time
         self._has_been_served = False
         self._is_served_without_lease = is_local_by_route(self.address)  # it is never assigned, and has no fence
         self._alone_at = NEVER
@@ -82,6 +84,8 @@ class TagLease:
             seen.has_address = has_address
             log = self._log.notice if has_address else self._log.warning
             log("virtual IP acquired" if has_address else "virtual IP lost", address=self.address, tag=self.name)
+        is_probed = any(seen.get_claim(peer).link.address & AddressProbe.RESPONDS for peer in seen.peers)
+        self.has_address_responded |= is_probed or seen.is_address_responding(now)
         was_held = lease.is_held
         self._weigh_evidence(now)
         for transition in lease.update(now):
@@ -117,7 +121,10 @@ class TagLease:
         return self.verdict.has_fresh_evidence(now) and not self.seen.connectivity.is_lost
 
     def _on_transition(self, transition: Transition, now: int) -> None:
-        self._log.info("lease state changed", tag=self.name, state=transition.target, reason=transition.condition)
+        reason = self.lease.reason if transition.condition is Condition.MUST_WAIT else None
+        self._log.info(
+            "lease state changed", tag=self.name, state=transition.target, reason=reason or transition.condition
+        )
         if transition.target is State.TRYING:
             self._log.warning("trying the virtual IP", tag=self.name, reason="no node seems to serve it")
         elif transition.target is State.STANDBY and self.cluster.sharing_tags.is_active(self.name):
