@@ -34,6 +34,7 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import QueuedOutgoingDatagram
 from proxy.transaction.states import TransactionEvent
 from workers.system.wakeups import ChangeLogNotifier
+from workers.udp.departed_address import has_address_departed
 from workers.udp.lease_fence import LeaseFence
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 from workers.udp.stream_sender import StreamSender
@@ -445,7 +446,12 @@ class WorkerEventLoop:
     def on_send_failures(self, failed_entries: list[QueuedOutgoingDatagram]) -> None:
         """Log failed sends and signal a transport error to their transactions (RFC 3261 §17.1.4)."""
         self.counters.add(SEND_ERRORS, len(failed_entries))
+        has_departed_by_listener: dict[int, bool] = {}
         for data, address, listener, transaction in failed_entries:
+            if listener not in has_departed_by_listener:
+                has_departed_by_listener[listener] = self._has_address_departed(listener)
+            if has_departed_by_listener[listener] and not address.transport:
+                continue  # like a lost packet
             self.worker.log.warning(
                 "send failed",
                 message=data[:_MAX_MESSAGE_BYTES_IN_LOG].partition(b"\r\n")[0],
@@ -460,6 +466,13 @@ class WorkerEventLoop:
                     )
                 except Exception as error:  # noqa: BLE001 - as in run_timers
                     self.proxy_core.log_internal_error(error)
+
+    def _has_address_departed(self, listener: int) -> bool:
+        """Return True if a listener is still open, but its last send has failed because the virtual IP has left."""
+        sock = self.socket_by_listener.get(listener)
+        if sock is None or self.lease_fence is None or listener in self.lease_fence.closed_listeners:
+            return False
+        return has_address_departed(self.worker.server_identity.listeners[listener].host, sock.last_send_errno)
 
     def describe_send_failure(self, address: Address, listener: int) -> str:
         """Return a log text that explains why a message could not be sent."""

@@ -173,8 +173,8 @@ def _freeze(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -
 
 def _pause(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
     """Pause a virtual machine, which then receives nothing either."""
+    _signal_machine(pair, node, signal.SIGSTOP)  # first, or it could notice that it is cut off
     node.configure_linux_bridge_port("nomaster")
-    _signal_machine(pair, node, signal.SIGSTOP)
     time.sleep(seconds)
     node.configure_linux_bridge_port("master", "br0")
     _signal_machine(pair, node, signal.SIGCONT)

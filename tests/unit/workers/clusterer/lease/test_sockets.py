@@ -16,6 +16,7 @@ from workers.clusterer.lease.sockets import ArpProbe, DnsProbe, OptionsProbe, Tc
 from workers.clusterer.lease.targets import find_route_to_phones, is_routed_through
 from workers.system.clocks import monotonic_ms
 from workers.system.kernel_routes import is_local_by_route
+from workers.udp.departed_address import has_address_departed
 
 ROUTER, VIRTUAL_IP = ip_address(PHONES_IP), ip_address("10.77.0.10")
 
@@ -83,6 +84,22 @@ def test_response_from_an_address_that_has_moved_to_this_machine_does_not_count(
         network.run_ip_command(1, "addr", "add", f"{floating_ip}/24", "dev", "eth0")
         assert responds(options, 10)
         assert not responds(probe, 0.2)
+
+
+def test_send_error_of_a_departed_address_is_told_from_a_missing_route(network):
+    def fail_to_send(sock):
+        with pytest.raises(OSError, match=r"unreachable|nvalid") as failure:
+            sock.sendto(b"x", ("198.51.100.1", 9))
+        return has_address_departed(str(VIRTUAL_IP).encode(), failure.value.errno)
+
+    network.run_ip_command(1, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "eth0")
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind((str(VIRTUAL_IP), 0))
+        network.run_ip_command(1, "route", "del", "default")
+        assert not fail_to_send(sock)
+        network.run_ip_command(1, "route", "add", "default", "via", PHONES_IP)
+        network.run_ip_command(1, "addr", "del", f"{VIRTUAL_IP}/32", "dev", "eth0")
+        assert fail_to_send(sock)
 
 
 def test_router_is_that_of_the_virtual_ips_network(network):
