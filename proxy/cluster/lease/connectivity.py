@@ -17,6 +17,7 @@ _PROBE_RETRY_INTERVAL_MS: Final = 125  # ARP inspection shuts a port at 15 packe
 # While ARP shows that the link works, a node waits for a router that responds only once a second.
 _RATE_LIMIT_WAIT_MS: Final = 1_400
 _ACCEPT_SILENCE_AFTER_MS: Final = 2_000  # longer than a peer needs to notice the same fault
+_RELIABLE_AFTER_MS: Final = 5_000  # a router whose rate limit other packets use up still responds now and then
 
 
 class Reach(IntEnum):
@@ -41,7 +42,8 @@ class Connectivity:
         self.lost_at = NEVER  # the latest time at which `is_lost` was True
         self.is_lost = False
         self.probes = {Reach.LINK: ProbeHistory(), Reach.ROUND_TRIP: ProbeHistory()}
-        self._started_at = now
+        self._started_at = now  # of the wait for round trips
+        self._has_accepted_silence = False
         self._traffic_at = NEVER
         self._check_wanted_after = NEVER
 
@@ -55,7 +57,17 @@ class Connectivity:
     def on_response(self, kind: Reach, sent_at: int) -> None:
         """Record a response to a request that was sent at `sent_at`."""
         self.probes[kind].on_response(sent_at)
-        self.expected = max(self.expected, kind)
+        if kind is Reach.LINK or not self._has_accepted_silence:
+            self.expected = max(self.expected, kind)
+
+    def expect_round_trip(self, now: int) -> None:
+        """Start to wait for a round trip, because machines will now be probed that are known to respond."""
+        if self.expected < Reach.ROUND_TRIP:
+            self.expected = Reach.ROUND_TRIP
+            self.probes[Reach.ROUND_TRIP] = ProbeHistory()
+            self._started_at = now
+            self.reach_since = now
+            self._check_wanted_after = now
 
     def on_traffic(self, now: int) -> None:
         """Record that SIP messages have arrived, which shows that this host's firewall lets packets in."""
@@ -68,6 +80,8 @@ class Connectivity:
         if reach != self.reach:
             self.reach = reach
             self.reach_since = now
+        if now - self.reach_since >= _RELIABLE_AFTER_MS:
+            self.expected = max(self.expected, reach)
         self.is_lost = bool(self.expected) and self._is_silent(self.expected, now) and not self.has_traffic(now)
         if self.is_lost:
             self.lost_at = now
@@ -79,7 +93,9 @@ class Connectivity:
         """
         if now - self.reach_since >= _ACCEPT_SILENCE_AFTER_MS:
             has_had_link = self.probes[Reach.LINK].confirmed_at != NEVER
-            self.expected = min(self.expected, max(self.reach, Reach.LINK if has_had_link else Reach.NONE))
+            expected = max(self.reach, Reach.LINK if has_had_link else Reach.NONE)
+            self._has_accepted_silence |= expected < self.expected
+            self.expected = min(self.expected, expected)
 
     def assume_connected(self) -> None:
         """Expect no more than what responds now, because phones reach this node or the operator says so."""

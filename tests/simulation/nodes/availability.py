@@ -43,6 +43,7 @@ NETWORKS: Final[dict[str, dict[str, Any]]] = {
     "plain": {},
     "rejecting-router": {"router_interval_s": 1.0},
     "rejecting-router-alone": {"router_interval_s": 1.0, "do_gateways_respond": False},
+    "busy-router": {"router_interval_s": 3.5},  # other packets use up most of its rate limit
     "arp-only-router": {"router_probes": ("ARP",)},
     "office-network": {"has_office_network": True},
 }
@@ -138,11 +139,7 @@ class Trial(NamedTuple):
         has_witness = self.witness in ("fast", "slow")
         if self.faults == ("split",):
             return has_witness
-        return self.is_single_fault and self.has_target_for(self.faults[0])
-
-    def has_target_for(self, fault: str) -> bool:
-        """Return False for a fault of a host's firewall on a network where only ARP ever had a response."""
-        return not (fault.endswith("-firewall") and self.network == "arp-only-router" and self.witness != "fast")
+        return self.is_single_fault
 
 
 def _start_fault(network: Network, steps: Iterator[float], running: set[Iterator[float]]) -> None:
@@ -173,8 +170,7 @@ def _inject_faults(trial: Trial, simulation: Simulation) -> None:
 def _judge(trial: Trial, simulation: Simulation, monitor: ServiceMonitor) -> Iterator[str]:
     network, holder = simulation.network, simulation.faults.active
     limit_s = MAX_OUTAGE_AFTER_ONE_FAULT_S if trial.is_single_fault else MAX_OUTAGE_AFTER_ANY_FAULTS_S
-    if all(map(trial.has_target_for, trial.faults)):
-        yield from monitor.find_outages(limit_s)
+    yield from monitor.find_outages(limit_s)
     if monitor.overlaps and trial.promises_one_actor:
         yield f"two nodes act from {monitor.overlaps[0]:.2f} to {monitor.overlaps[-1]:.2f} s"
     faults = [FAULTS[name] for name in trial.faults]
@@ -246,9 +242,8 @@ def main() -> int:
             for problem in problems:
                 print(f"{trial}: {problem}", flush=True)
             failed_count += bool(problems)
-            if all(map(trial.has_target_for, trial.faults)):
-                kind = "single_fault" if trial.is_single_fault else "several_faults"
-                longest_s[kind] = max(longest_s[kind], round(outage_s, 2))
+            kind = "single_fault" if trial.is_single_fault else "several_faults"
+            longest_s[kind] = max(longest_s[kind], round(outage_s, 2))
     print(json.dumps({"trials": len(trials), "failed": failed_count, "longest_outage_s": longest_s}))
     return int(bool(failed_count))
 

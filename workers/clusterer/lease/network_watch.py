@@ -1,7 +1,8 @@
 """Probes other machines through the interface of this node's virtual IPs, or of its anycast address.
 
 Each round asks the router and `[cluster] probe_hosts`. Name servers are added while those are silent. Gateways and
-neighbours are added only while no peer seems able to serve, and the node would otherwise count as cut off.
+neighbours are added only while no peer seems able to serve, and the node would otherwise count as cut off. Where
+nothing else gives a round trip, they are also probed once a minute, so that the node knows whether to expect one.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from workers.system.kernel_routes import KernelRoute
 
 _ROUTE_CHECK_INTERVAL_MS: Final = 10_000
 _MISSING_ROUTE_CHECK_INTERVAL_MS: Final = 1_000
+_REHEARSAL_INTERVAL_MS: Final = 60_000
 
 
 class Probe(Protocol):
@@ -93,6 +95,11 @@ class NetworkWatch:
         self._last_resort_sources: Collection[IpAddress] | None = None  # the virtual IPs with which they were opened
         self._has_usual_response = True  # to the latest round
         self._others_probed_at = NEVER
+        self._is_in_doubt = False
+        # The last time that the last resort was probed without a need, the virtual IPs then, and the result.
+        self._rehearsed_at = NEVER
+        self._rehearsed_sources: list[IpAddress] = []
+        self.has_last_resort = False
 
     @property
     def has_lost_router(self) -> bool:
@@ -118,8 +125,13 @@ class NetworkWatch:
                 self._link_histories[router].on_response(sent_at)
         usual_responses = _collect(self._usual_probes)
         self._has_usual_response = self._has_usual_response or bool(usual_responses)
-        for sent_at in usual_responses + _collect(self._name_server_probes) + _collect(self._last_resort_probes):
+        for sent_at in usual_responses + _collect(self._name_server_probes):
             self.connectivity.on_response(Reach.ROUND_TRIP, sent_at)
+        for sent_at in _collect(self._last_resort_probes):
+            if sent_at == self._rehearsed_at:
+                self.has_last_resort = True
+            else:
+                self.connectivity.on_response(Reach.ROUND_TRIP, sent_at)
         if _collect(self._address_probes):
             self.address_confirmed_at = now
 
@@ -131,6 +143,9 @@ class NetworkWatch:
         connectivity = self.connectivity
         if not self._is_enabled:
             return now + _ROUTE_CHECK_INTERVAL_MS
+        if is_in_doubt and not self._is_in_doubt and self.has_last_resort:
+            connectivity.expect_round_trip(now)
+        self._is_in_doubt = is_in_doubt
         is_round_due = now >= connectivity.next_round_at(now)
         if now >= self._next_route_check_at or (is_round_due and self._list_default_routers() != self._default_routers):
             self._check_routes(now)
@@ -153,6 +168,7 @@ class NetworkWatch:
         if not is_in_doubt:
             self._last_resort_sources = None  # the neighbours may have changed by the next time
             _close(self._last_resort_probes)
+            probes += self._rehearse_last_resort(now, local_addresses)
         elif local_addresses and not needs_last_resort:
             probes += self._address_probes
         self._has_usual_response = False
@@ -161,6 +177,19 @@ class NetworkWatch:
             history.on_sent(now)
         for probe in probes:
             probe.send(now)
+
+    def _rehearse_last_resort(self, now: int, local_addresses: list[IpAddress]) -> list[Probe]:
+        """Return the probes of gateways and neighbours if it is time to learn whether they respond to this node."""
+        has_moved = local_addresses != self._rehearsed_sources
+        if has_moved:
+            self.has_last_resort = False  # a carrier may admit only the virtual IP
+        is_due = has_moved or now >= self._rehearsed_at + _REHEARSAL_INTERVAL_MS
+        if not is_due or self.connectivity.expected != Reach.LINK:
+            return []
+        self._rehearsed_at = now
+        self._rehearsed_sources = local_addresses
+        self.has_last_resort = False
+        return self._open_last_resort_probes(local_addresses)
 
     def _open_last_resort_probes(self, local_addresses: list[IpAddress]) -> list[Probe]:
         """Return the probes of gateways and neighbours. They use a virtual IP if they can, which a carrier admits."""

@@ -138,7 +138,8 @@ def _find_least_reach(tag_lease: TagLease, now: int) -> int:
 def _describe_gaps(tag_lease: TagLease, guarantee: str, now: int) -> str:
     """Return the exceptions to a guarantee that follow from probes without a response."""
     seen = tag_lease.seen
-    text = _ARP_ONLY_TEXT if _find_least_reach(tag_lease, now) == Reach.LINK else ""
+    has_only_arp = _find_least_reach(tag_lease, now) == Reach.LINK and not tag_lease.network.has_last_resort
+    text = _ARP_ONLY_TEXT if has_only_arp else ""
     contacts = seen.list_contacts(now)
     if tag_lease.lease.is_held:
         is_probed = any(seen.get_claim(peer).link.address & AddressProbe.RESPONDS for peer in contacts)
