@@ -180,15 +180,14 @@ class NetworkWatch:
 
     def _rehearse_last_resort(self, now: int, local_addresses: list[IpAddress]) -> list[Probe]:
         """Return the probes of gateways and neighbours if it is time to learn whether they respond to this node."""
-        has_moved = local_addresses != self._rehearsed_sources
-        if has_moved:
-            self.has_last_resort = False  # a carrier may admit only the virtual IP
-        is_due = has_moved or now >= self._rehearsed_at + _REHEARSAL_INTERVAL_MS
-        if not is_due or self.connectivity.expected != Reach.LINK:
+        has_moved = local_addresses != self._rehearsed_sources  # a carrier may admit only the virtual IP
+        if not has_moved and now < self._rehearsed_at + _REHEARSAL_INTERVAL_MS:
+            return []
+        self.has_last_resort = False
+        if self.connectivity.reach != Reach.LINK:
             return []
         self._rehearsed_at = now
         self._rehearsed_sources = local_addresses
-        self.has_last_resort = False
         return self._open_last_resort_probes(local_addresses)
 
     def _open_last_resort_probes(self, local_addresses: list[IpAddress]) -> list[Probe]:
