@@ -79,7 +79,7 @@ def list_gateways(config: Config, route: KernelRoute) -> list[Target]:
     """Return some gateways that are behind the interface."""
     targets = []
     for gateway_set in config.gateways.values():
-        for uri in (parse_uri(member.uri.encode()) for member in gateway_set.members.values()):
+        for uri in (parse_uri(member.next_hop_uri.encode()) for member in gateway_set.members.values()):
             with suppress(ValueError):  # a host name, which may not resolve now
                 targets.append(Target(ip_address(uri.host.decode().strip("[]")), uri.port or SIP_PORT))
     return _choose(targets, route)
