@@ -18,6 +18,7 @@ _PROBE_RETRY_INTERVAL_MS: Final = 125  # ARP inspection shuts a port at 15 packe
 _RATE_LIMIT_WAIT_MS: Final = 1_400
 _ACCEPT_SILENCE_AFTER_MS: Final = 2_000  # longer than a peer needs to notice the same fault
 _RELIABLE_AFTER_MS: Final = 5_000  # a router whose rate limit other packets use up still responds now and then
+_NO_TRAFFIC_MS: Final = 5_000
 
 
 class Reach(IntEnum):
@@ -111,6 +112,10 @@ class Connectivity:
     def has_traffic(self, now: int) -> bool:
         """Return True if the link works and SIP messages arrive, which together are as good as a round trip."""
         return self.has_link(now) and now - self._traffic_at < _RATE_LIMIT_WAIT_MS
+
+    def has_only_link(self, now: int) -> bool:
+        """Return True if this node relies on ARP alone, and no SIP message has arrived for several seconds."""
+        return self.expected == self.reach == Reach.LINK and now - self._traffic_at >= _NO_TRAFFIC_MS
 
     @property
     def needs_more_targets(self) -> bool:

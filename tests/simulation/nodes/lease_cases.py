@@ -21,13 +21,18 @@ import orjson
 from proxy.shm.verdicts import Verdict, read_verdict
 from tests.simulation.nodes.__main__ import TMPFS_DIR
 from tests.simulation.nodes.keepalived import start_keepalived
+from tests.simulation.nodes.network import KEEPALIVE_PHONE
 from tests.simulation.nodes.service_monitor import ServiceMonitor
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
-from tests.support.cluster.simulated_node import CLUSTERER, SimulatedNode
+from tests.support.cluster.simulated_node import CLUSTERER, SimulatedNode, to_sockaddr
 from workers.runtime.internal_messages import InternalMessage
 
 _ROUTERS: Final = (("TCP", "ARP"), ("ARP",), ())
+_OPTIONS: Final = (
+    b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/UDP monitor.example.com;rport;branch=z9hG4bK%d\r\n"
+    b"From: <sip:monitor@example.com>;tag=1\r\nTo: <sip:example.com>\r\nCall-ID: ping-%d\r\nCSeq: 1 OPTIONS\r\n\r\n"
+)
 
 
 class Pair:
@@ -223,6 +228,40 @@ def nothing_responds_but_the_phones(pair: Pair) -> None:
     pair.expect_no_change(11)
 
 
+def _leave_holder_alone(pair: Pair) -> None:
+    """Stop the standby, and let the holder handle requests for so long that it stops probing the gateways."""
+    pair.wait(3)
+    pair.second.kill()
+    for number in range(140):
+        pair.first.receive_datagram(to_sockaddr(KEEPALIVE_PHONE), _OPTIONS % (number, number))
+        pair.expect_no_change(0.05)
+    pair.network.send_keepalives()
+
+
+def last_node_closes_its_firewall(pair: Pair) -> None:
+    """Its VRRP advertisements still leave, so it has to give up the address before a peer that boots can serve."""
+    if pair.scenario.router_probes:
+        _leave_holder_alone(pair)
+        pair.network.close_host_firewall(pair.first)
+        pair.second.start()
+        pair.expect(pair.second, 15)
+
+
+def last_node_has_no_traffic(pair: Pair) -> None:
+    """The false alarm: nothing is wrong, but no SIP message arrives."""
+    _leave_holder_alone(pair)
+    pair.expect_no_change(12)
+
+
+def last_node_loses_its_gateways(pair: Pair) -> None:
+    """Where only they responded, the node doubts its firewall once, until a trial finds the phones."""
+    _leave_holder_alone(pair)
+    pair.network.do_gateways_respond = False
+    pair.wait(13)
+    pair.expect(pair.first)
+    pair.expect_no_change(12)
+
+
 def standby_boots_behind_a_firewall(pair: Pair) -> None:
     pair.network.is_link_up = pair.network.is_vrrp_allowed = False
     pair.second.kill()
@@ -382,6 +421,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
         *(default_route_is_lost, only_the_router_is_cut_off, sip_port_is_blocked),
+        *(last_node_closes_its_firewall, last_node_has_no_traffic, last_node_loses_its_gateways),
     )
 }
 

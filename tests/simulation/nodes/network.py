@@ -22,7 +22,7 @@ from tests.support.cluster.simulated_node import CLUSTER_LATENCY_S, SimulatedNod
 from tests.support.media.offer_answer import OfferAnswerChecker
 
 LATENCY_S: Final = 0.004
-_KEEPALIVE_PHONE: Final = (PHONES_IP, 40_001)  # it ignores the responses
+KEEPALIVE_PHONE: Final = (PHONES_IP, 40_001)  # it ignores the responses
 _KEEPALIVE: Final = bytes.fromhex("000100002112a442") + bytes(12)  # a STUN Binding request
 _KEEPALIVE_INTERVAL_S: Final = 0.5
 _PARTY_HOSTS: Final = (PHONES_IP, *GATEWAY_IP_BY_ROLE.values())
@@ -177,7 +177,7 @@ class Network:
         """Let a phone send keepalives to the virtual IP from now on."""
         node = self.routes[0]
         if node.has_address and self.is_router_up and self._passes(self.public_links[node.number].incoming):
-            node.receive_datagram(to_sockaddr(_KEEPALIVE_PHONE), _KEEPALIVE)
+            node.receive_datagram(to_sockaddr(KEEPALIVE_PHONE), _KEEPALIVE)
         self.scheduler.call_later(_KEEPALIVE_INTERVAL_S, self.send_keepalives)
 
     def _on_new_agent(self, agent: UserAgent) -> None:
@@ -232,7 +232,7 @@ class Network:
         elif address == (NODE_IPS[peer.number], _PROBE_PORT):
             if node.has_address and self.passes_between(node, peer):
                 peer.probe_responses.append((data, (VIRTUAL_IP, 5060)))
-        elif address == _KEEPALIVE_PHONE:
+        elif address == KEEPALIVE_PHONE:
             pass
         elif (agent := self.traffic.agents.get(address)) is None:
             node.errors.append(f"sent to the unknown address {address}: {data[:60]!r}")

@@ -143,7 +143,7 @@ class NetworkWatch:
         connectivity = self.connectivity
         if not self._is_enabled:
             return now + _ROUTE_CHECK_INTERVAL_MS
-        if is_in_doubt and not self._is_in_doubt and self.has_last_resort:
+        if is_in_doubt and self.has_last_resort and (not self._is_in_doubt or connectivity.has_only_link(now)):
             connectivity.expect_round_trip(now)
         self._is_in_doubt = is_in_doubt
         is_round_due = now >= connectivity.next_round_at(now)
@@ -152,6 +152,8 @@ class NetworkWatch:
         if now >= connectivity.next_round_at(now):
             self._send_round(now, is_in_doubt, [each for each in self._addresses if each in local_addresses])
         connectivity.update(now)
+        if is_in_doubt and connectivity.is_lost:
+            self.has_last_resort = False
         if self._saved_state.set_router(str(self._addresses[0]), self.router, connectivity.expected):
             log = self._topology.process_context.log
             log.notice("probe responses changed", router=self.router or "none", best=connectivity.expected.name.lower())
@@ -171,6 +173,9 @@ class NetworkWatch:
             probes += self._rehearse_last_resort(now, local_addresses)
         elif local_addresses and not needs_last_resort:
             probes += self._address_probes
+        # Without traffic, a rehearsal that fails may be due to the very fault that it prepares for.
+        if is_in_doubt and not needs_last_resort and (connectivity.has_traffic(now) or not self.has_last_resort):
+            probes += self._rehearse_last_resort(now, local_addresses)
         self._has_usual_response = False
         connectivity.on_round_sent(now)
         for history in self._link_histories.values():
