@@ -1,7 +1,8 @@
 """A worker's timers, with one FIFO queue per duration so that starting and firing are O(1).
 
 Timers of the same duration fire in the order they were started, so the earliest deadline is at the
-head of one of a few queues. Timers are never cancelled; see rule 3 in states.py.
+head of one of a few queues. Timers are never cancelled; see rule 3 in states.py. For a timer of any
+other duration, or one that can be cancelled, use timer_heap.py.
 """
 
 from __future__ import annotations
@@ -82,6 +83,13 @@ class TimerQueue:
             self.first_deadline = deadline
         return 0
 
+    def replace_timer(self, deadline: float, owner: TimerOwner) -> None:
+        """Replace the only timer of a queue from `Timers.add_alarm_queue`. An infinite deadline only removes it."""
+        if self.first_deadline != NO_DEADLINE:
+            self._remove_first()
+        if deadline != NO_DEADLINE:
+            self.start(deadline, owner, 0)
+
     def fire_due(self, now: float) -> int:
         """Fire the timers that have expired, and return their number.
 
@@ -142,6 +150,12 @@ class Timers:
             if queue.duration == duration:
                 return queue
         queue = TimerQueue(duration)
+        self._queues.append(queue)
+        return queue
+
+    def add_alarm_queue(self) -> TimerQueue:
+        """Return a new queue that `start` never uses, for a single timer whose deadline moves."""
+        queue = TimerQueue(-1.0)
         self._queues.append(queue)
         return queue
 

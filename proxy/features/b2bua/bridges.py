@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.bridge import (
@@ -70,6 +71,7 @@ from proxy.features.uac.leg import Legs
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
+from proxy.transaction.timer_heap import TimerHeap
 
 _VERDICT_FORWARD_IN_SAME_DIALOG: Final = 1  # instead of a status: forward the request normally
 _VERDICT_FORWARD_TO_OTHER_LEG: Final = 0
@@ -553,6 +555,8 @@ def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:
 def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeManager:
     """Enable transfers and parking on a worker that tracks dialogs."""
     sender = InDialogSender(worker, tracker)
+    worker.features[TimerHeap] = TimerHeap(worker.transaction_layer.timers)
+    worker.features[JobRunner] = JobRunner(worker)
     worker.features[Legs] = Legs(sender)
     bridged_calls = worker.features[BridgeManager] = BridgeManager(worker, tracker, sender)
     worker.features[CallObservers] = CallObservers([bridged_calls, bridged_calls.legs])

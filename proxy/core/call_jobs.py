@@ -1,0 +1,262 @@
+"""Runs the coroutines with which a worker works on its calls: media moves, recordings, due dialogs and takeover scans.
+
+A job compares what is wanted with what is stored, and corrects the difference. So it may be cancelled at any `await`,
+and another worker or node can start it again (rule R38 in ARCHITECTURE.md).
+
+A job that has slept waits in the queue of its `Priority`. A job that has awaited a response continues at once, because
+the parties may be waiting for its next message.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine, Generator
+from enum import IntEnum
+from math import inf
+from types import coroutine
+from typing import Any, Final
+
+from proxy.core.async_operations import AsyncOperation
+from proxy.core.context import WorkerContext
+from proxy.transaction.timer_heap import Timer, TimerHeap
+
+# The responses for these jobs queue up in front of new calls. A job that waits longer for a slow peer stops counting.
+_MAX_JOBS_AWAITING_RESPONSES: Final = 24
+_RESPONSE_TIME_S: Final = 0.25
+# A slice has one step, and one more for each such time that the event loop has taken since the previous slice.
+_LOOP_TIME_PER_STEP_S: Final = 0.002
+_MAX_STEPS_PER_SLICE: Final = 16
+
+
+class Priority(IntEnum):
+    """The order in which jobs get their turn. From `RESTORES_AUDIO` on, they wait while others await responses."""
+
+    IMMEDIATE = 0  # a call's end, an emergency call, a recording's pause
+    LOCAL = 1  # work that awaits no response, and paces itself
+    RESTORES_AUDIO = 2
+    NORMAL = 3
+    OPTIONAL = 4  # the call works without it
+
+
+class CallJob:
+    """One coroutine that a `JobRunner` runs. A subclass implements `run`, which awaits only `sleep` and `wait`."""
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.worker = worker
+        self._runner = worker.features[JobRunner]
+        self.is_running = False  # from the job's start until its end, after which it may be started again
+        self._coroutine: Coroutine[Any, None, None] | None = None  # created by the first step
+        self._timer: Timer | None = None  # of the current `sleep` or `wait`
+        self._operation: AsyncOperation | None = None  # of the current `wait`
+        self._queued_with: Priority | None = None
+        self._wake_at = inf  # requested while the job was not sleeping
+
+    # -- for subclasses ---------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Do the work."""
+        raise NotImplementedError
+
+    def priority(self) -> Priority:
+        """Return the priority of the next step."""
+        return Priority.NORMAL
+
+    def refresh(self) -> bool:
+        """Read the call again before each step. Return False to cancel the job, as after the call's end."""
+        return True
+
+    def on_finished(self) -> None:
+        """Forget the job, which has returned, failed or been cancelled."""
+
+    @property
+    def is_wake_requested(self) -> bool:
+        """True if `wake` has been called since the last `sleep`."""
+        return self._wake_at < inf
+
+    @coroutine
+    def sleep(self, seconds: float) -> Generator[None, None, None]:
+        """Wait for some time, or until `wake`, and then for the job's turn. A time of 0 only yields to other work."""
+        self._queue_after(min(seconds, self._wake_at - self.worker.now))
+        self._wake_at = inf
+        yield
+
+    @coroutine
+    def wait(self, operation: AsyncOperation, timeout_s: float = inf) -> Generator[None, None, bool]:
+        """Wait until an operation is done. Return False if the time is up first, which does not end the operation."""
+        self._operation = operation
+        if timeout_s < inf and not operation.is_done:
+            self._timer = self._runner.timers.call_later(self.worker.now, timeout_s, self.step)
+        yield
+        return operation.is_done
+
+    # -- for the job's owner ----------------------------------------------------------------------
+
+    def start(self, delay_s: float = 0.0) -> None:
+        """Start the job after a delay, and in any case after the current event has been handled."""
+        self.is_running = True
+        self._queue_after(delay_s)
+
+    def start_now(self) -> None:
+        """Start the job, and take its first step before returning."""
+        self.is_running = True
+        self.step()
+
+    def wake(self, within_s: float = 0.0) -> None:
+        """End the job's current or next `sleep` within this time."""
+        wake_at = self.worker.now + within_s
+        if self._queued_with is not None:
+            self._runner.enqueue(self)  # its priority may have risen
+        elif self._timer is None or self._operation is not None:
+            self._wake_at = min(self._wake_at, wake_at)
+        elif wake_at < self._timer.deadline:
+            self._queue_after(within_s)
+
+    def cancel(self) -> None:
+        """End a job from outside its coroutine. The operations that it has started continue."""
+        if self.is_running:
+            running, self._coroutine, self.is_running = self._coroutine, None, False
+            self._stop_waiting()
+            self._runner.release(self)
+            if running is not None:
+                running.close()
+            self.on_finished()
+
+    # -- for the runner and the awaited operations ------------------------------------------------
+
+    def resume(self, operation: AsyncOperation) -> None:
+        """Continue the job, because the operation that it awaits is done."""
+        self.step()
+
+    def step(self) -> None:
+        """Run the coroutine until it has to wait."""
+        is_suspended = False
+        try:
+            while not is_suspended and self.is_running:
+                self._stop_waiting()
+                if not self.refresh():
+                    break
+                self._coroutine = self._coroutine or self.run()
+                self._operation = self._coroutine.send(None) or self._operation
+                is_suspended = self._operation is None or not self._operation.is_done
+        except StopIteration:
+            pass
+        finally:
+            if not is_suspended:
+                self.cancel()
+        if self._operation is not None:
+            self._operation.waiter = self
+            self._runner.on_awaiting_response(self)
+
+    def _queue_after(self, delay_s: float) -> None:
+        self._stop_waiting()
+        self._runner.release(self)
+        if delay_s > 0:
+            self._timer = self._runner.timers.call_later(self.worker.now, delay_s, self._on_due)
+        else:
+            self._runner.enqueue(self)
+
+    def _on_due(self) -> None:
+        self._timer = None
+        self._runner.enqueue(self)
+
+    def _stop_waiting(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._operation is not None:
+            self._operation.waiter = None
+            self._operation = None
+
+
+class JobRunner:
+    """Gives one worker's jobs their turns, in slices between which the worker reads its sockets.
+
+    Each job is queued at most once, and the features limit the number of their jobs.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self._worker = worker
+        self.timers = worker.features[TimerHeap]
+        self._queues: list[OrderedDict[CallJob, None]] = [OrderedDict() for _ in Priority]
+        self._awaiting_since: OrderedDict[CallJob, float] = OrderedDict()
+        self._queued_count = 0
+        self._is_slice_requested = False
+        self._slice_requested_at = 0.0
+        self._retry_timer: Timer | None = None
+        # Has its argument called once, soon. An event loop replaces this with a way that does not sleep first.
+        self.call_soon: Callable[[Callable[[], bool]], object] = self._call_by_timer
+
+    @property
+    def has_backlog(self) -> bool:
+        """True while a new job of `Priority.NORMAL` would have to wait for others."""
+        return bool(self._queues[Priority.RESTORES_AUDIO] or self._queues[Priority.NORMAL])
+
+    def enqueue(self, job: CallJob) -> None:
+        """Queue a job by its current priority. It keeps its place if it is already in that queue."""
+        priority = job.priority()
+        if priority is not job._queued_with:
+            self.release(job)
+            self._queues[priority][job] = None
+            self._queued_count += 1
+            job._queued_with = priority
+        self._request_slice()
+
+    def on_awaiting_response(self, job: CallJob) -> None:
+        """Count a job against the limit of those that await responses, until it sleeps or ends."""
+        self._awaiting_since.setdefault(job, self._worker.now)
+
+    def release(self, job: CallJob) -> None:
+        """Remove a job from its queue, or from those that await responses."""
+        if job._queued_with is not None:
+            del self._queues[job._queued_with][job]
+            self._queued_count -= 1
+            job._queued_with = None
+        elif self._awaiting_since.pop(job, None) is not None and self._queued_count:
+            self._request_slice()
+
+    def _request_slice(self) -> None:
+        if not self._is_slice_requested:
+            self._is_slice_requested = True
+            self._slice_requested_at = self._worker.now
+            self.call_soon(self._run_slice)
+
+    def _call_by_timer(self, callback: Callable[[], bool]) -> None:
+        self.timers.call_later(self._worker.now, 0.0, callback)
+
+    def _run_slice(self) -> bool:
+        """Take some steps, and request the next slice if there are more. An exception affects only its own job."""
+        extra_steps = int((self._worker.now - self._slice_requested_at) / _LOOP_TIME_PER_STEP_S)
+        try:
+            for _ in range(min(1 + extra_steps, _MAX_STEPS_PER_SLICE)):
+                if (job := self._find_next_job()) is None:
+                    break
+                self.release(job)
+                job.step()
+        finally:
+            self._is_slice_requested = False
+            if self._find_next_job() is not None:
+                self._request_slice()
+            elif self._queued_count and self._retry_timer is None:
+                now = self._worker.now
+                delay_s = next(iter(self._awaiting_since.values())) + _RESPONSE_TIME_S - now
+                self._retry_timer = self.timers.call_later(now, delay_s, self._on_retry_due)
+        return False
+
+    def _on_retry_due(self) -> None:
+        self._retry_timer = None
+        self._request_slice()
+
+    def _find_next_job(self) -> CallJob | None:
+        """Return the job whose turn it is; None if there is none, or if too many jobs await responses."""
+        for priority, queue in enumerate(self._queues if self._queued_count else ()):
+            if queue:
+                return None if priority >= Priority.RESTORES_AUDIO and self._is_saturated() else next(iter(queue))
+        return None
+
+    def _is_saturated(self) -> bool:
+        awaiting = self._awaiting_since
+        while len(awaiting) >= _MAX_JOBS_AWAITING_RESPONSES:
+            if self._worker.now < next(iter(awaiting.values())) + _RESPONSE_TIME_S:
+                return True
+            awaiting.popitem(last=False)
+        return False
