@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
+from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.digest_client import MAX_CHALLENGES
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse
@@ -11,6 +12,17 @@ from proxy.sip.message import Message, parse
 # because it lets a caller do no more than choose its own CSeq.
 CSEQ_OFFSET_ROUTE_PARAM = b";callee-cseq="
 MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
+_CHANGED_FLAG = MAX_CSEQ + 1  # set in `original_cseq`, because 0 is a valid CSeq too (RFC 3261 §8.1.1.5)
+
+
+def keep_original_cseq(forwarding_state: ForwardingState) -> None:
+    """Record that a request is forwarded with another CSeq, so that its responses get the original one back."""
+    forwarding_state.original_cseq = forwarding_state.message.cseq | _CHANGED_FLAG
+
+
+def read_original_cseq(original_cseq: int) -> int:
+    """Return the CSeq in a value that `keep_original_cseq` has stored."""
+    return original_cseq & MAX_CSEQ
 
 
 def increase_cseq(forwarding_state: ForwardingState, increment: int) -> None:
@@ -24,7 +36,7 @@ def increase_cseq(forwarding_state: ForwardingState, increment: int) -> None:
     that lack the dialog record.
     """
     message = forwarding_state.message
-    forwarding_state.original_cseq = message.cseq
+    keep_original_cseq(forwarding_state)
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
     forwarding_state.header_changes().set_line_value(message.first_header_index(CSEQ), value)
     if forwarding_state.is_invite and forwarding_state.dialog is not None and not message.to_tag:

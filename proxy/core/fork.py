@@ -26,7 +26,7 @@ from proxy.core.branch_states import (
     RESPONSE_TIMEOUT_TIMER_ID,
 )
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import copy_response_with_cseq, outgoing_cseq
+from proxy.core.cseq import copy_response_with_cseq, outgoing_cseq, read_original_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.loop_detection import spiral_count
@@ -369,7 +369,7 @@ class Fork(ResponseContext):
             message = get_topology_hiding_hooks(self.worker).undo_hiding_in_response(message)
             self.hides_topology = self.hides_topology or message.via_count > 1
         if self.original_cseq:
-            message = copy_response_with_cseq(message, self.original_cseq)
+            message = copy_response_with_cseq(message, read_original_cseq(self.original_cseq))
         if status > 100:
             client = branch.client_transaction
             # earlier edits refer to the previous response's lines

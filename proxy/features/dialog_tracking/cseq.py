@@ -12,6 +12,7 @@ from proxy.core.cseq import (
     CSEQ_OFFSET_ROUTE_PARAM,
     copy_response_with_cseq,
     increase_cseq,
+    keep_original_cseq,
     outgoing_cseq,
     read_cseq_offset,
 )
@@ -37,7 +38,7 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     cseq = translate_cseq_for_forwarding(dialog.recipient(), message.cseq)
     if cseq == message.cseq or forwarding_state.original_cseq:
         return
-    forwarding_state.original_cseq = message.cseq
+    keep_original_cseq(forwarding_state)
     changes = forwarding_state.header_changes()
     changes.set_line_value(message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode()))
     if message.method in METHODS_REFERRING_TO_OWN_REQUEST:

@@ -7,6 +7,7 @@ from functools import partial
 
 from proxy.core.branch import STATUS_FLOW_FAILED, Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
+from proxy.core.cseq import read_original_cseq
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
@@ -198,8 +199,8 @@ class ForkTracker(ForkObserver):
             if has_privacy_header(message):
                 store_callee_privacy(dialog, message)
         # resent with credentials and a higher CSeq
-        if branch.outgoing_cseq > fork.original_cseq:
-            store_cseq_offset_of_initial_invite(dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq)
+        if fork.original_cseq and branch.outgoing_cseq > (received_cseq := read_original_cseq(fork.original_cseq)):
+            store_cseq_offset_of_initial_invite(dialog, message.to_tag, received_cseq, branch.outgoing_cseq)
         if branch.is_gateway and message.status >= 200 and forwarding is not None:
             fork.answered_tag = message.to_tag
             payer = dialog.get_optional_field(FORWARDED_BY_FIELD) or forwarding.authenticated_caller
