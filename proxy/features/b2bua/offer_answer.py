@@ -179,7 +179,17 @@ def update_target(transfer: Transfer, state: TransferState) -> None:
     change = Change(state.transferee_updated_sdp, partial(_on_target_answer, transfer))
     # The transferee's 2xx must not wait that long for its ACK.
     change.on_postponed = partial(transfer.answer_transferee, state.target_sdp, ignore_result)
+    if state.needs_transferee_offer:
+        change.on_retry_due = partial(_ask_transferee_again, transfer)
     transfer.modify(state.target_endpoint, TransferRequest.UPDATE_TARGET, change)
+
+
+def _ask_transferee_again(transfer: Transfer) -> None:
+    """Ask the transferee for another offer after glare at the target, because its last one got a stand-in answer."""
+    if transfer.advance_state_machine(TransferEvent.TARGET_BUSY, transferee_reinvite_cseq=0):
+        transfer.connect_transferee()
+    else:
+        transfer.repeat_if_unwritten(_ask_transferee_again, transfer)
 
 
 def _on_target_answer(transfer: Transfer, result: Result) -> None:

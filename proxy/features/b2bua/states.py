@@ -33,6 +33,7 @@ class TransferEvent(Enum):
     """An event in the state machine of a call transfer."""
 
     TARGET_SDP_RECEIVED = 1  # the target's offer or answer has arrived
+    TARGET_BUSY = 2  # the target has responded 491 to the transferee's offer, and the glare is over
     TRANSFEREE_CHANGED_SDP = 3  # its answer differs from the SDP that the target was offered
     # like TRANSFEREE_CHANGED_SDP in an attended transfer: the target must offer again
     TARGET_OFFER_NEEDED = 4
@@ -63,6 +64,7 @@ TRANSFER_TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
         _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
     },
     STEP_REINVITING_TARGET: {
+        _Event.TARGET_BUSY: STEP_REINVITING_TRANSFEREE,
         _Event.TARGET_CHANGED_SDP: STEP_REINVITING_TRANSFEREE,
         _Event.SDP_AGREED: STEP_BRIDGING_CALLS,
         _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,

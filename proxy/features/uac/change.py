@@ -108,3 +108,4 @@ class Change:
     waits_out_glare: bool = True  # False: the result is `Outcome.BUSY`, and the feature stores when to try again
     on_overdue: Callable[[], object] | None = None  # called if the party has not responded at all for some time
     on_postponed: Callable[[], object] | None = None  # called when the request has to wait out glare
+    on_retry_due: Callable[[], object] | None = None  # replaces the retry after glare; the change then has no result

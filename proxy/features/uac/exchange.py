@@ -29,17 +29,15 @@ from proxy.sip.message import Message
 from proxy.sip.multipart import attach_to_sdp
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.layer import Transaction
-from proxy.transaction.timers import TimerOwner
+from proxy.transaction.timer_heap import Timer, TimerHeap
 
 if TYPE_CHECKING:
     from proxy.features.uac.leg import Leg
 
-# Each duration gets a timer queue that the event loop scans for ever, so a random delay is put together from these.
-_DELAY_STEPS_MS: Final = (1_000, 100, 10)
 _OFFER_REJECTIONS: Final = (403, 488, 603, 606)  # also from peers that accept no re-INVITE at all
 
 
-class Exchange(TimerOwner):
+class Exchange:
     """A `Change` from its turn until it has its result and its ACK; it is then `LegState.IDLE`."""
 
     def __init__(self, leg: Leg, party: Party, change: Change) -> None:
@@ -53,15 +51,26 @@ class Exchange(TimerOwner):
         self._first_rejection: Message | None = None  # set once the other method has been tried
         self._min_interval_s = 0  # of the session timer, after a 422
         self._response: Message | None = None
-        self._retries = self._timer_id = self._delay_ms = 0
+        self._retries = 0
+        self._timer: Timer | None = None
         self._waited_s = 0.0
         self._party_cseq = party.cseq  # of the party's last request before this one
 
-    def _enter(self, state: LegState) -> None:
-        """Change the state, and start a watchdog, because an abandoned transaction reports nothing."""
-        self.state, self._timer_id, layer = state, self._timer_id + 1, self._worker.transaction_layer
-        if state in (LegState.PENDING, LegState.AWAITING_ANSWER):
-            layer.timers.start(self._worker.now, layer.transaction_timeout_s, self, self._timer_id)
+    def _enter(self, state: LegState, retry_delay_s: float = 0.0) -> None:
+        """Change the state, and start its timer.
+
+        That is the retry after glare, or else a watchdog, because an abandoned transaction reports nothing.
+        """
+        self.state = state
+        worker, timers = self._worker, self._worker.features[TimerHeap]
+        if self._timer is not None:
+            self._timer.cancel()
+        if state is LegState.BACKING_OFF:
+            self._timer = timers.call_later(worker.now, retry_delay_s, self._retry)
+        elif state is not LegState.IDLE:
+            self._timer = timers.call_later(
+                worker.now, worker.transaction_layer.transaction_timeout_s, self._on_watchdog
+            )
 
     def _reload_party(self) -> bool:
         """Read the party again. Return False if its call has ended."""
@@ -195,9 +204,7 @@ class Exchange(TimerOwner):
         if self._may_retry_at_once(response):
             delay_s, may_wait = URGENT_RETRY_DELAY_S, True
         if delay_s and may_wait:
-            self._enter(LegState.BACKING_OFF)
-            self._delay_ms = round(delay_s * 100) * 10
-            self._wait_for_retry()
+            self._enter(LegState.BACKING_OFF, delay_s)
             if change.on_postponed is not None:
                 change.on_postponed()
             return
@@ -243,18 +250,16 @@ class Exchange(TimerOwner):
             return False  # an UPDATE cannot ask for an offer (RFC 3311 §5.2)
         return b"UPDATE" in allowed if allowed else is_unsupported or self.change.urgency is Urgency.RESTORES_AUDIO
 
-    def _wait_for_retry(self) -> None:
-        step_ms = next(step for step in _DELAY_STEPS_MS if step <= self._delay_ms)
-        self._delay_ms -= step_ms
-        self._worker.transaction_layer.timers.start(self._worker.now, step_ms / 1_000, self, self._timer_id)
+    def _retry(self) -> None:
+        """Send the request again after glare, unless the feature starts over instead."""
+        if self.change.on_retry_due is None:
+            self.start()
+        else:
+            self._close(self.change.on_retry_due)
 
-    def on_timer(self, timer: int, now: float) -> None:
-        """Retry after glare, or end an exchange that nothing else will end."""
-        if timer != self._timer_id:
-            return
-        if self.state is LegState.BACKING_OFF:
-            (self._wait_for_retry if self._delay_ms else self.start)()
-        elif self.state is LegState.AWAITING_ANSWER:
+    def _on_watchdog(self) -> None:
+        """End an exchange that nothing else will end."""
+        if self.state is LegState.AWAITING_ANSWER:
             self._close()
         elif self._response is None and self._find_transaction() is not None:
             self._enter(LegState.PENDING)

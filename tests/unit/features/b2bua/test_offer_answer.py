@@ -212,9 +212,13 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
     harness.answer(third, status=491)
     harness.new_methods(carrier), harness.new_methods(third)
     harness.advance(3)
+    if policy:  # the transferee has had only a stand-in answer, and is asked for another offer
+        assert (harness.new_methods(carrier), carrier.last("INVITE").body) == (["INVITE"], b"")
+        harness.answer(carrier, build_sdp(4002))
     assert (harness.new_methods(carrier), harness.new_methods(third)) == ([], ["INVITE"])
     assert media_of(third.last("INVITE").body) == media_of(build_sdp(4002))
     harness.answer(third, TARGET_SDP)
+    assert harness.new_methods(carrier) == (["ACK"] if policy else [])
     assert harness.new_methods(harness.transferor) == ["NOTIFY", "BYE"]
 
 

@@ -199,7 +199,7 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
     relay = harness.relays and harness.relays.relay
     commands = zip(relay.command_log, relay.commands, strict=True) if relay else ()
-    commands = [summary + " exactly" * (b"endpoint-learning" in command) for summary, command in commands]
+    commands = [summary + " exactly" * (command.get(b"endpoint-learning") == [b"off"]) for summary, command in commands]
     lines = [f"event: {step}" for step in steps] + [*received_lines(harness)]
     lines += [f"relay: {command}" for command in commands]
     actual = "\n".join(lines)

@@ -232,15 +232,16 @@ def test_challenged_refresh_keeps_the_reconnect_grace(call):
 
 
 @pytest.mark.parametrize("method", ["INFO", "INVITE", "BYE"])
-def test_first_request_with_cseq_0_follows_the_servers(call, method):
+@pytest.mark.parametrize("crashes", [False, True])
+def test_first_request_with_cseq_0_follows_the_servers(call, method, crashes):
     call.modify(call.alice), call.reply(call.alice, 200, "INVITE", sdp(4000))
     own, request = call.alice.last("INVITE").cseq, call.bob.in_dialog(method, cseq="0")
-    for _ in range(2):
+    for _ in range(1 + crashes):
         (forwarded,) = [sent.message for sent in call.proxy.send(call.bob, request) if sent.message.is_request]
         assert forwarded.cseq == own + 1
-        call.proxy.restart()
-    (response,) = call.proxy.send(call.alice, call.alice.reply(486, method))
-    assert response.message.cseq == 0
+        crashes and call.proxy.restart()
+    sent = call.proxy.send(call.alice, call.alice.reply(486, method))
+    assert [each.message.cseq for each in sent if each.message.status] == [0]
     call.request(call.bob, "OPTIONS")
     assert call.alice.last("OPTIONS").cseq == own + 2
 
