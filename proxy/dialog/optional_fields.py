@@ -109,6 +109,7 @@ MEDIA_BEFORE_MOVE_FIELD: Final = _declare(b"before_move", MergeRule.WITH_SDP_ANS
 EARLY_MOVE_FIELD: Final = _declare(b"early_move")  # the INVITE whose SDP answer an UPDATE has replaced
 MEDIA_SUMMARY_FIELD: Final = _declare(b"moved")  # the moves, as the history shows them
 MEDIA_STATS_FIELD: Final = _declare(b"heard")  # JSON, as `media` in the CDR
+UNFINISHED_REMEDY_FIELD: Final = _declare(b"remedy")  # the party that has yet to get the real session again
 NAT_MAPPINGS_FIELD: Final = _declare(b"rtp_sources")  # the addresses from which the parties' RTP came
 RECORDING_FIELD: Final = _declare(b"siprec")  # see recording.py
 RECORDER_FIELD: Final = _declare(b"recorder")  # in the record of a dialog with a recorder

@@ -18,7 +18,7 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relay_location import is_loopback_relay
 from proxy.features.media.relays import MediaRelayClient
-from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings
+from proxy.features.media_moves.mover import MediaMover, MoveSettings
 from proxy.features.uac.leg import Legs
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -204,6 +204,6 @@ def _enable_moves(process_context: ChildProcessContext, worker: WorkerContext, m
     config = process_context.config
     workers = process_context.tables.worker_table
     settings = MoveSettings(config.media.move_calls, config.media.move_timeout, config.media.move_rate)
-    scheduler = MoveScheduler(media, settings, lambda: len(workers.serving_slots()))
-    worker.internal_message_handlers[int(InternalMessage.CHECK_MEDIA)] = scheduler.on_check_request
-    media.on_move_requested = partial(request_media_check, process_context)
+    send_check_request = partial(request_media_check, process_context)
+    mover = MediaMover(media, settings, lambda: len(workers.serving_slots()), send_check_request)
+    worker.internal_message_handlers[int(InternalMessage.CHECK_MEDIA)] = mover.on_check_request

@@ -18,9 +18,7 @@ cdef class MediaAnchor:
     cdef readonly set session_ids_being_deleted, relays_with_playback_error
     cdef public str music_on_hold_path
     cdef public bint allows_handover
-    cdef public object on_move_requested
-    cdef public object check_audio
-    cdef public object has_move_backlog
+    cdef public object mover
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
     cpdef Dialog reload_dialog(self, Dialog dialog)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -38,6 +37,16 @@ def is_media_anchored(dialog: Dialog) -> bool:
     return dialog.has_flag(FLAG_USES_MEDIA_RELAY)
 
 
+class Mover:
+    """What anchoring asks of `features/media_moves`. This base class does nothing, for a worker that moves no calls."""
+
+    def request_check(self, call: Dialog) -> None:
+        """Have a call's relays checked, and the call moved if necessary."""
+
+    def check_audio(self, call: Dialog) -> None:
+        """Check that both parties of a call send to its current session."""
+
+
 class MediaAnchor:
     """One worker's service that routes the RTP of calls through media relays (rtpengine).
 
@@ -52,9 +61,7 @@ class MediaAnchor:
         # relays whose playback failure has been logged
         self.relays_with_playback_error: set[str] = set()
         self.allows_handover = False
-        self.on_move_requested: Callable[[Dialog], None] = lambda _: None  # set by `features/media_moves`
-        self.check_audio: Callable[[Dialog], None] = lambda _: None  # likewise
-        self.has_move_backlog: Callable[[], bool] = bool  # likewise
+        self.mover = Mover()
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
@@ -110,16 +117,16 @@ class MediaAnchor:
         session_id = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         self.relay_client.deletes_for_down_relays.append((session.relay_name, session_id))
 
-    def complete_move(self, dialog: Dialog, relay_name: str) -> None:
-        """Record that both parties use the call's new session, and delete the old one.
+    def complete_move(self, dialog: Dialog, relay_name: str, moved_at_ms: int) -> None:
+        """Record that both parties have used the call's new session since a time, and delete the old one.
 
         `relay_name` is reported for a call that has no relay of its own, but is bridged to one that has.
         """
-        move, old, now_ms = load_move(dialog), load_media_session(dialog), self.worker.wall_ms
-        if not dialog.update(_put_completed_move, old.relay_name or relay_name, now_ms):
+        move, old = load_move(dialog), load_media_session(dialog)
+        if not dialog.update(_put_completed_move, old.relay_name or relay_name, moved_at_ms):
             return
         if move is not None:
-            count_move_result(dialog, move, True, now_ms)
+            count_move_result(dialog, move, True, moved_at_ms)
         if old.previous_relay:
             old.revert_to_previous_relay()
             session_id = call_id_at_media_relay(dialog, old.relay_call_id_suffix)

@@ -27,6 +27,8 @@ from proxy.sip.sdp_streams import assign_mids, without_sources
 _MAX_OFFER_BYTES_FOR_PHONE: Final = 2_500
 _ICE_LITE: Final = b"a=ice-lite"
 _REPLACED_SDP_FIELDS: Final = [b"origin", b"SDP-version"]
+# rtpengine otherwise leaves the party's own address in a session-level c= line that the streams override.
+_REPLACED_WITH_CONNECTION: Final = [*_REPLACED_SDP_FIELDS, b"session-connection"]
 
 
 def call_id_at_media_relay(dialog: Dialog, session_number: str) -> bytes:
@@ -95,16 +97,18 @@ class RelayLeg:
         """
         profile = self.media_profile(dialog, session, sdp)
         keeps_ports = self.link is not None or session.relay_call_id_suffix != ""
-        options = relay_options(profile, keeps_ports, bool(session.allows_handover))
+        options = relay_options(profile, keeps_ports, bool(session.allows_handover), self.link is not None)
         command: dict[str, BencodeValue] = {ENCODED_PAIRS: options}
         command["command"] = b"answer" if is_answer else b"offer"
         command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)
         command["from-tag"] = session.tag_at_relay(self.tag if is_answer else self.sender_tag)
         if is_answer or (self.tag and session.may_name_receiver(self.sender_tag, self.tag)):
             command["to-tag"] = session.tag_at_relay(self.sender_tag if is_answer else self.tag)
-        command["sdp"], command["replace"] = sdp, _REPLACED_SDP_FIELDS
+        party_sdp = sdp
         if session.relay_call_id_suffix and (sender := session.sdp_by_tag.get(self.sender_tag)) and sender.nat_mapping:
-            command["sdp"] = with_public_endpoint(sdp, sender.nat_mapping)
+            party_sdp = with_public_endpoint(sdp, sender.nat_mapping)
+        command["sdp"] = party_sdp
+        command["replace"] = _REPLACED_WITH_CONNECTION if party_sdp.count(b"\nc=") > 1 else _REPLACED_SDP_FIELDS
         if self.link is not None and self.link.leads_to_relay and self.link.tag == self.sender_tag:
             # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts only a list.
             command["endpoint-learning"] = ["off"]

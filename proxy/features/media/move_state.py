@@ -15,7 +15,7 @@ from proxy.dialog.bridge import SerializableDialogData
 from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
 from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import EARLY_MOVE_FIELD
+from proxy.dialog.optional_fields import EARLY_MOVE_FIELD, UNFINISHED_REMEDY_FIELD
 from proxy.dialog.view import DialogView, Party
 from proxy.features.media.quality import CallQualityStatsDict, decode_quality_stats
 from proxy.features.media.relay_location import put_media_node
@@ -67,6 +67,11 @@ class MediaMove(SerializableDialogData):
 
     STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {"state": "moved_parties"}
 
+    @property
+    def source_name(self) -> str:
+        """The name of the relay that the call leaves."""
+        return self.source.decode("utf-8", "replace")
+
     def advance(self, state: int) -> None:
         """Add the parties that have moved in another `MoveState`."""
         self.state = MoveState.BOTH_MOVED if self.state and state and self.state != state else self.state or state
@@ -81,6 +86,16 @@ class MediaMove(SerializableDialogData):
 def load_move(call: DialogView) -> MediaMove | None:
     """Return a copy of a call's pending move, or None."""
     return MediaMove.decode(call.media_move) if call.media_move else None
+
+
+def has_moved(call: DialogView) -> bool:
+    """Return True if a call's CDR lists a move."""
+    return "moves" in decode_quality_stats(call.media_stats)
+
+
+def has_unfinished_remedy(call: DialogView) -> bool:
+    """Return True if a party of a call may be in the temporary state of a remedy (`media_moves/remedies.py`)."""
+    return call.get_optional_field(UNFINISHED_REMEDY_FIELD) != b""
 
 
 def is_reinviting(call: Dialog) -> bool:
@@ -139,7 +154,7 @@ def put_move_result(call: Dialog, relay_name: str, now_ms: int) -> bool:
     stats, seconds = decode_quality_stats(call.media_stats), move.ms_without_relay(call, now_ms) / 1_000
     call.media_move = call.media_before_move = b""
     if relay_name:
-        relays = {"from": move.source.decode("utf-8", "replace"), "to": relay_name}
+        relays = {"from": move.source_name, "to": relay_name}
         entry = {"time": now_ms / 1_000, **relays, "cause": move.cause.decode("ascii", "replace"), "seconds": seconds}
         stats["moves"] = [*stats.get("moves", ()), entry][-MAX_LISTED_MOVES:]
         put_media_node(call)
@@ -190,7 +205,7 @@ def _move_end_back(call: Dialog, end_ms: int) -> None:
         callee.ended_at_ms = min(callee.ended_at_ms, max(end_ms, callee.answered_at_ms))
 
 
-def count_move_result(call: Dialog, move: MediaMove, has_moved: bool, now_ms: int) -> None:
+def count_move_result(call: Dialog, move: MediaMove, is_completed: bool, now_ms: int) -> None:
     """Update the statistics after `put_move_result` has been committed."""
-    call.store.counters.add(counters.MEDIA_MOVES_COMPLETED, has_moved)
+    call.store.counters.add(counters.MEDIA_MOVES_COMPLETED, is_completed)
     call.store.counters.add(counters.MS_WITHOUT_MEDIA_RELAY, move.ms_without_relay(call, now_ms))

@@ -20,6 +20,11 @@ _MIN_STEADY_PACKETS_PER_S: Final = 25  # a ptime of 40 ms
 _CLOCK_TOLERANCE_S: Final = 2
 
 
+def announces_silence_suppression(sdp: bytes) -> bool:
+    """Return True if the sender of an SDP may send no RTP while it does not talk."""
+    return _SILENCE_SUPPRESSION.search(sdp) is not None
+
+
 def drop_unproven_silence(call: DialogView, stats: CallQualityStatsDict, is_final: bool) -> CallQualityStatsDict:
     """Return a session's statistics without the parties whose lack of packets proves nothing.
 
@@ -90,4 +95,4 @@ def _find_stop(call: DialogView, response: Any, party: Any, sent: CallQualitySta
         stopped_at - max(response[b"created"], stopped_at - seconds) - _CLOCK_TOLERANCE_S
     )
     sdp = decode_media_session(call.media_relay_state).sdp_from(party[b"tag"])
-    return None if has_paused_before or _SILENCE_SUPPRESSION.search(sdp) else seconds
+    return None if has_paused_before or announces_silence_suppression(sdp) else seconds

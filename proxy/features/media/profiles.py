@@ -83,7 +83,7 @@ def default_profile(sip_transport: int, offer: bytes) -> MediaProfile:
 
 
 @cache
-def relay_options(profile: MediaProfile, keeps_ports: bool, allows_handover: bool) -> bytes:
+def relay_options(profile: MediaProfile, keeps_ports: bool, allows_handover: bool, is_bridged: bool) -> bytes:
     """Return the encoded rtpengine options for an SDP whose receiver has `profile`."""
     # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
     options: dict[str, BencodeValue] = {"ICE": "force" if profile.uses_ice else "remove", "SDES": ["pad"]}
@@ -102,6 +102,9 @@ def relay_options(profile: MediaProfile, keeps_ports: bool, allows_handover: boo
     flags = ["port-latching"] if keeps_ports or (profile.protocol and profile.uses_dtls) else []
     if flags or allows_handover:
         options["flags"] = flags + ["media-handover"] * allows_handover
+    # The address in a party's SDP wins over other senders, such as a party of a call from before the relay's restart.
+    if not (allows_handover or is_bridged):
+        options["endpoint-learning"] = ["heuristic"]
     return encode_pairs_once(options)
 
 

@@ -8,19 +8,22 @@ audio returns (rule R36 in ARCHITECTURE.md).
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import TYPE_CHECKING, Final
 
-from proxy.features.media.rtp_activity import SessionActivity
+from proxy.features.media.rtp_activity import FLOWS_WITH_AUDIO, SessionActivity, judge_packets
 from proxy.shm import gateway_table
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, PAUSED_UNTIL_FIELD, GatewayTable
 
 if TYPE_CHECKING:
     from proxy.features.media.relays import MediaRelayClient
 
+# So many calls must be silent for so long.
 MIN_SILENT_CALLS: Final = 4
 MIN_SILENCE_MS: Final = 3_000
+# For the first trial, fewer calls suffice if their audio has stopped for longer. One call says nothing about its relay.
+MIN_SILENCE_MS_BY_FEWER_CALLS: Final = {2: 12_000, 3: 6_000}
 PROOF_LIFETIME_MS: Final = 300_000  # then new calls try the relay again
-MIN_PACKETS_AS_PROOF: Final = 5  # of one party's audio; a muted phone may send a few to open its NAT
 _SUSPICION_LIFETIME_MS: Final = 10_000
 _TRIAL_INTERVALS_MS: Final = (3_000, 6_000, 15_000, 60_000, 300_000)  # the last one is repeated
 _AUDIO_MEMORY_MS: Final = 600_000
@@ -61,8 +64,11 @@ class RelayAudioWatch:
         relay = self._client.relays_by_name.get(relay_name)
         return -1 if relay is None else relay.state_table_row
 
-    def observe(self, relay_name: str, key: bytes, activity: SessionActivity, should_talk: Callable[[], bool]) -> bool:
-        """Add one call's packets to the evidence. Return True if the call counts as silent."""
+    def observe(self, relay_name: str, key: bytes, activity: SessionActivity, talk_time_ms: Callable[[], int]) -> bool:
+        """Add one call's packets to the evidence. Return True if the call counts as silent.
+
+        `talk_time_ms` returns for how long both parties have been allowed to send.
+        """
         row, table, now = self._find_row(relay_name), self._table, self._worker.wall_ms
         if row < 0:
             return False
@@ -77,18 +83,23 @@ class RelayAudioWatch:
             return False
         # A failure stops all calls together. Calls without any packet mean nothing where no call has any.
         has_stopped = activity.last_packet_at >= newest - 1 > 0 if activity.packets else self._has_any_relay_audio()
+        if silent_ms < MIN_SILENCE_MS or not has_stopped:
+            return False
         # Quiet parties send a few packets at the answer, so such calls all seem to stop together.
-        has_only_opened_nat = 0 < activity.packets < 2 * MIN_PACKETS_AS_PROOF
-        is_silent = silent_ms >= MIN_SILENCE_MS and has_stopped and not has_only_opened_nat and should_talk()
-        if is_silent:
-            self._count_silent_call(relay_name, row, key)
-        return is_silent
+        if activity.packets and FLOWS_WITH_AUDIO.isdisjoint(map(judge_packets, activity.parties.values())):
+            return False
+        silent_ms = min(silent_ms, talk_time_ms())
+        if silent_ms < MIN_SILENCE_MS:
+            return False
+        is_duration_evidence = bool(activity.packets) and not table.read_u32(row, _TRIALS)
+        self._count_silent_call(relay_name, row, key, silent_ms if is_duration_evidence else MIN_SILENCE_MS)
+        return True
 
     def _has_any_relay_audio(self) -> bool:
         rows, since_ms = map(self._find_row, self._client.relays_by_name), self._worker.wall_ms - _AUDIO_MEMORY_MS
         return any(self._table.read_u64(row, _HEARD_AT) > max(since_ms, 0) for row in rows)
 
-    def _count_silent_call(self, relay_name: str, row: int, key: bytes) -> None:
+    def _count_silent_call(self, relay_name: str, row: int, key: bytes, silent_ms: int) -> None:
         table, now = self._table, self._worker.wall_ms
         epoch = table.read_u64(row, _HEARD_AT), table.read_u64(row, _NEXT_TRIAL_AT)
         if relay_name not in self._counted or self._counted[relay_name][0] != epoch:
@@ -97,8 +108,10 @@ class RelayAudioWatch:
         if count < MIN_SILENT_CALLS and key not in keys:
             keys.add(key)
             table.write_u32(row, _SILENT_CALLS, count := count + 1)
-        if count < MIN_SILENT_CALLS or self.is_proved(relay_name):
+        is_enough = count >= MIN_SILENT_CALLS or silent_ms >= MIN_SILENCE_MS_BY_FEWER_CALLS.get(count, inf)
+        if not is_enough or self.is_proved(relay_name):
             return
+        table.write_u32(row, _SILENT_CALLS, MIN_SILENT_CALLS)
         if not self.is_suspected(relay_name):
             self._worker.log.warning("media relay seems to receive no audio", engine=relay_name)
         table.write_u32(row, _IS_PROVED, 0)
@@ -106,7 +119,7 @@ class RelayAudioWatch:
         self.tick()
 
     def is_suspected(self, relay_name: str) -> bool:
-        """Return True if several calls of a relay are silent, and none has had a packet since."""
+        """Return True if the calls of a relay are silent, and none has had a packet since."""
         row = self._find_row(relay_name)
         return row >= 0 and is_suspected_row(self._table, row, self._worker.wall_ms)
 

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from enum import Enum
 from typing import Any, Final, NamedTuple
 
 _MIN_REJECTED_PACKETS: Final = 3
 _MAX_EARLY_RTCP_PACKETS: Final = 3  # in the first seconds of a session
+_MIN_PACKETS_OF_AUDIO: Final = 5  # a muted phone may send fewer to open its NAT, and a PBX before it latches
+_MIN_TALKING_PACKETS_PER_S: Final = 4  # more than comfort noise and NAT keepalives
+_STOPPED_AFTER_S: Final = 2
 
 
 class PartyActivity(NamedTuple):
-    """One party's audio at the relay. Times are Unix seconds on the relay's clock, and endpoints `b"HOST PORT"`."""
+    """One party's audio at the relay. Endpoints are `b"HOST PORT"`."""
 
+    read_at_ms: int
     packets: int
-    last_packet_at: int
+    rtcp_packets: int  # at a port of their own
+    idle_s: int  # by which its last packet precedes the session's last one
     is_undecryptable: bool  # its RTP arrives, but all of it fails SRTP authentication
     advertised_endpoint: bytes  # in its SDP
     learned_endpoint: bytes  # the source of its packets; until then, the advertised endpoint
@@ -21,41 +27,86 @@ class PartyActivity(NamedTuple):
 class SessionActivity(NamedTuple):
     """The packets of one session."""
 
+    read_at_ms: int
     parties: dict[bytes, PartyActivity]  # by tag
     packets: int  # RTP and RTCP, of all streams
-    last_packet_at: int  # 0 if none is known to have arrived since the last offer or answer
+    last_packet_at: int  # Unix seconds on the relay's clock; 0 if none has arrived since the last offer or answer
 
 
-def read_activity(response: Any) -> SessionActivity | None:
+class Flow(Enum):
+    """What a relay receives from one party."""
+
+    UNKNOWN = 0  # the relay has not reported it
+    NOTHING = 1
+    UNDECRYPTABLE = 2
+    ONLY_RTCP = 3
+    FEW_PACKETS = 4  # too few to be audio
+    STOPPED = 5  # there has been audio
+    SENDING = 6  # packets arrive, at a low or unknown rate
+    TALKING = 7
+
+
+FLOWS_WITH_AUDIO: Final = frozenset({Flow.STOPPED, Flow.SENDING, Flow.TALKING})  # at some time in the session
+
+
+def judge_packets(latest: PartyActivity | None, earlier: PartyActivity | None = None) -> Flow:
+    """Return what a party's packet counts mean. No other function compares them with a threshold.
+
+    `earlier` is from a previous query of the same session, if any. Without it, the result is never `Flow.TALKING`.
+    """
+    if latest is None:
+        return Flow.UNKNOWN
+    if latest.is_undecryptable:
+        return Flow.UNDECRYPTABLE
+    if not latest.packets:
+        return Flow.ONLY_RTCP if latest.rtcp_packets else Flow.NOTHING
+    is_recent = latest.idle_s < _STOPPED_AFTER_S
+    if earlier is not None and 0 < earlier.packets < latest.packets:
+        min_packets = (latest.read_at_ms - earlier.read_at_ms) / 1_000 * _MIN_TALKING_PACKETS_PER_S
+        return Flow.TALKING if is_recent and latest.packets - earlier.packets >= min_packets else Flow.SENDING
+    if latest.packets < _MIN_PACKETS_OF_AUDIO:
+        return Flow.FEW_PACKETS
+    has_stood_still = earlier is not None and earlier.packets > 0
+    return Flow.SENDING if is_recent and not has_stood_still else Flow.STOPPED
+
+
+def read_activity(response: Any, now_ms: int) -> SessionActivity | None:
     """Return the activity in a response to `query`; None if it has no valid statistics."""
     try:
         medias = [(tag, media) for tag, leg in response[b"tags"].items() for media in leg[b"medias"]]
         streams = [stream for _, media in medias for stream in media[b"streams"] if stream[b"stats"][b"packets"]]
-        newest = max((int(stream[b"last packet"]) for stream in streams), default=0)
-        return SessionActivity(
-            {
-                tag: _read_party(media)
-                for tag, media in medias[::-1]
-                if media[b"type"] == b"audio" and media[b"streams"]
-            },
-            sum(int(stream[b"stats"][b"packets"]) for stream in streams),
-            newest if newest > response[b"last signal"] else 0,  # each offer and answer resets those times
-        )
+        newest = max([int(stream[b"last packet"]) for stream in streams], default=0)
+        if newest <= response[b"last signal"]:  # each offer and answer resets those times
+            newest = 0
+        parties = {
+            tag: _read_party(media, newest, now_ms)
+            for tag, media in medias[::-1]
+            if media[b"type"] == b"audio" and media[b"streams"]
+        }
+        return SessionActivity(now_ms, parties, sum([int(stream[b"stats"][b"packets"]) for stream in streams]), newest)
     except (AttributeError, LookupError, TypeError, ValueError):
         return None
 
 
-def _read_party(media: Any) -> PartyActivity:
-    stream = media[b"streams"][0]
-    packets, errors = int(stream[b"stats"][b"packets"]), int(stream[b"stats"].get(b"errors", 0))
+def _read_party(media: Any, newest_packet_at: int, now_ms: int) -> PartyActivity:
+    stream, *rtcp_streams = media[b"streams"]
+    packets = int(stream[b"stats"][b"packets"])
+    errors = int(stream[b"stats"].get(b"errors", 0))
     # Errors also count packets that could not be sent to the party. With rtcp-mux, its RTCP is among the packets.
     has_source = bool(stream.get(b"SSRC") or stream.get(b"ingress SSRCs"))
-    rtcp_packets = _MAX_EARLY_RTCP_PACKETS * (b"rtcp-mux" in media[b"flags"])
+    muxed_packets = _MAX_EARLY_RTCP_PACKETS if b"rtcp-mux" in media[b"flags"] else 0
     is_undecryptable = (
-        has_source and b"SDES" in media[b"flags"] and errors >= _MIN_REJECTED_PACKETS and packets <= rtcp_packets
+        has_source and b"SDES" in media[b"flags"] and errors >= _MIN_REJECTED_PACKETS and packets <= muxed_packets
     )
-    advertised, learned = (_format_endpoint(stream.get(name)) for name in (b"advertised endpoint", b"endpoint"))
-    return PartyActivity(packets, int(stream[b"last packet"]), is_undecryptable, advertised, learned)
+    return PartyActivity(
+        now_ms,
+        packets,
+        int(rtcp_streams[0][b"stats"][b"packets"]) if rtcp_streams else 0,
+        newest_packet_at - int(stream[b"last packet"]),
+        is_undecryptable,
+        _format_endpoint(stream.get(b"advertised endpoint")),
+        _format_endpoint(stream.get(b"endpoint")),
+    )
 
 
 def _format_endpoint(endpoint: Any) -> bytes:

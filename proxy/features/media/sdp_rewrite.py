@@ -275,7 +275,7 @@ class PendingSdpRewrite:
         move.state = MoveState.NOT_STARTED if self.is_subsequent_offer else MoveState.BOTH_MOVED
         self.is_offer_replayed = session.carries_sdp_answer(self.message)
         if request_move(self.dialog, move) and not self.is_subsequent_offer:
-            self.media_anchor.on_move_requested(self.dialog)
+            self.media_anchor.mover.request_check(self.dialog)
 
     def _assign_relay(self, relay_name: str, session: MediaSession) -> None:
         """Store in the dialog record the name of the media relay that the call is about to use.
@@ -433,9 +433,9 @@ class PendingSdpRewrite:
             and self._completes_move(session)
         ):
             was_moving = self.dialog.media_move != b""
-            self.media_anchor.complete_move(self.dialog, "")
+            self.media_anchor.complete_move(self.dialog, "", self.media_anchor.worker.wall_ms)
             if was_moving:
-                self.media_anchor.check_audio(self.dialog)
+                self.media_anchor.mover.check_audio(self.dialog)
         return True
 
     def _completes_move(self, session: MediaSession) -> bool:

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from proxy.core.call_jobs import Priority
 from proxy.dialog.dialog import Dialog
-from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.move_state import NO_AUDIO_AT_RELAY, MediaMove, put_missing_audio
-from proxy.features.media.relay_audio import MIN_PACKETS_AS_PROOF
-from proxy.features.media.rtp_activity import PartyActivity
+from proxy.features.media.move_state import NO_AUDIO_AT_RELAY, MediaMove, has_moved, put_missing_audio
+from proxy.features.media.rtp_activity import FLOWS_WITH_AUDIO, Flow
 from proxy.features.media_moves.conversation import Conversation
-from proxy.features.media_moves.party_audio import Activities, PartyAudio, query_parties
-from proxy.features.media_moves.remedies import Remedy
+from proxy.features.media_moves.conversation_job import ConversationJob
+from proxy.features.media_moves.party_audio import PacketWatch, PartyAudio
+from proxy.features.media_moves.remedies import Remedy, ask_to_send, finish_remedy, repeat_offer, restart_stream
 from proxy.features.media_moves.risks import Risk, find_encryption_risk
-from proxy.features.uac.leg import Legs
 from proxy.limits.counters import MEDIA_MOVES_WITHOUT_AUDIO
-from proxy.transaction.timers import TimerOwner
+
+if TYPE_CHECKING:
+    from proxy.features.media_moves.mover import MediaMover
 
 _EARLY_CHECK_S: Final = 0.25  # for a party that is likely to need a remedy
 _INTERVAL_S: Final = 1.0
@@ -24,93 +24,117 @@ _REPEAT_OFFER_AFTER_S: Final = 2.0  # by then, an ICE or DTLS handshake has had 
 _DURATION_S: Final = 5.0
 
 
-class AudioCheck(TimerOwner):
-    """Queries the relays until each party has sent what it must, or the CDR says that it has not."""
+class AudioCheckJob(ConversationJob):
+    """Queries the relays until each party has sent what it must, or the CDR says that it has not.
 
-    def __init__(self, media: MediaAnchor, conversation: Conversation, move: MediaMove) -> None:
-        self._media, self._worker, self._move = media, media.worker, move
-        self._legs, self._key = self._worker.features[Legs], conversation.calls[0].key
-        self._waited_s, self._packets = 0.0, [0, 0]  # of each party, in the previous round
-        self._tried: set[tuple[int, Callable[[Remedy], None]]] = set()  # by party index
+    Started by `start` instead of `start_after_move`, it only finishes an interrupted remedy.
+    """
+
+    def __init__(self, mover: MediaMover, key: bytes) -> None:
+        super().__init__(mover.media, key)
+        self._mover = mover
+        self._move: MediaMove | None = None
+        self._risks: list[Risk | None] = []  # by party index
+        self._is_remedy_likely = True
+
+    def start_after_move(self, conversation: Conversation, move: MediaMove) -> None:
+        """Start the check of a conversation that has just moved."""
+        self._move = move
         self._risks = [find_encryption_risk(conversation, party) for party in conversation.parties]
-        audios = [PartyAudio(conversation, party) for party in conversation.parties]
-        is_urgent = Risk.SDES_ROLLOVER in self._risks or any(map(_only_listens_behind_nat, audios))
-        self._wait(_EARLY_CHECK_S if is_urgent else _INTERVAL_S)
+        has_listener = any(PartyAudio(conversation, party).only_listens_behind_nat for party in conversation.parties)
+        self._is_remedy_likely = has_listener or Risk.SDES_ROLLOVER in self._risks
+        self.start(self._first_delay_s)
 
-    def _wait(self, seconds: float = _INTERVAL_S) -> None:
-        self._waited_s += seconds
-        self._worker.transaction_layer.timers.start(self._worker.now, seconds, self, 0)
+    @property
+    def _first_delay_s(self) -> float:
+        return _EARLY_CHECK_S if self._is_remedy_likely else _INTERVAL_S
 
-    def _load_conversation(self) -> Conversation | None:
-        """Return the conversation, unless it has ended or is changing again."""
-        call = self._legs.client.load_owned_dialog(self._key)
-        found = None if call is None else Conversation(self._legs.tracker, call)
-        is_settled = found is not None and found.is_established and found.move is None and found.sessions
-        return found if is_settled and found and all(each.answerer_tag for _, each in found.sessions) else None
+    def priority(self) -> Priority:
+        """Return a priority below that of moves, unless a party is probably silent."""
+        return Priority.RESTORES_AUDIO if self._is_remedy_likely else Priority.NORMAL
 
-    def on_timer(self, timer: int, now: float) -> None:
-        """Query the relay that each party sends to."""
-        if (conversation := self._load_conversation()) is not None:
-            query_parties(self._media, conversation, self._on_activities)
+    def on_finished(self) -> None:
+        """Remove the job from its mover."""
+        del self._mover.audio_checks[self.key]
 
-    def _on_activities(self, activities: Activities) -> None:
-        if (conversation := self._load_conversation()) is None:
-            return
-        audios = [PartyAudio(conversation, party) for party in conversation.parties]
-        most_packets = max(sent.packets if sent else 0 for sent in activities)
-        if self._move.cause == NO_AUDIO_AT_RELAY and most_packets >= MIN_PACKETS_AS_PROOF:
-            self._media.relay_client.liveness.audio.on_audio_elsewhere(self._move.source.decode("utf-8", "replace"))
-        silent = {
-            index: sent.is_undecryptable
-            for index, (sent, audio) in enumerate(zip(activities, audios, strict=True))
-            if sent is not None and (sent.is_undecryptable or not sent.packets or self._has_stalled(index, sent, audio))
-            if audio.should_send or _only_listens_behind_nat(audio)
-        }
-        self._packets = [sent.packets if sent else 0 for sent in activities]
-        if not silent or self._waited_s >= _DURATION_S:
-            self._report(conversation, audios, silent)
-            return
-        for index, is_undecryptable in silent.items():
-            remedy = self._choose_remedy(audios[index], is_undecryptable, most_packets > 0)
-            if remedy is not None and (index, remedy) not in self._tried:
-                self._tried.add((index, remedy))
-                remedy(Remedy(self._media, self._load_conversation, index, self._wait))
+    def may_try_remedy(self) -> bool:
+        """Return False while the conversation is being transferred, moved or renegotiated."""
+        conversation = self.conversation
+        if not conversation.is_established or conversation.move is not None or not conversation.sessions:
+            return False
+        return all(session.answerer_tag for _, session in conversation.sessions)
+
+    async def run(self) -> None:
+        """Check the audio, and leave no party in the temporary state of a remedy."""
+        await finish_remedy(self)
+        if self._move is not None:
+            await self._check(self._move)
+
+    async def _check(self, move: MediaMove) -> None:
+        watch = PacketWatch(self)
+        tried: set[tuple[int, Remedy]] = set()  # by party index
+        waited_s = self._first_delay_s
+        while self.may_try_remedy():
+            flows = await watch.judge_parties()
+            if not self.may_try_remedy():
                 return
-        self._wait()
+            if move.cause == NO_AUDIO_AT_RELAY and not FLOWS_WITH_AUDIO.isdisjoint(flows):
+                self.media.relay_client.liveness.audio.on_audio_elsewhere(move.source_name)
+            silent = self._find_silent_parties(flows)
+            if not silent or waited_s >= _DURATION_S:
+                self._report(silent, flows)
+                return
+            for index, audio in silent.items() if self._mover.may_reinvite(move) else ():
+                remedy = _choose_remedy(audio, flows[index], flows[1 - index], waited_s)
+                if remedy is not None and (index, remedy) not in tried:
+                    tried.add((index, remedy))
+                    self._is_remedy_likely = True
+                    await remedy(self, index)
+                    await finish_remedy(self)
+                    break
+            await self.sleep(_INTERVAL_S)
+            waited_s += _INTERVAL_S
 
-    def _has_stalled(self, index: int, sent: PartyActivity, audio: PartyAudio) -> bool:
-        """Return True until more than a first few packets arrive. A party may then latch on to the old relay."""
-        has_continued = 0 < self._packets[index] < sent.packets
-        return audio.should_send and sent.packets < MIN_PACKETS_AS_PROOF and not has_continued
+    def _find_silent_parties(self, flows: list[Flow]) -> dict[int, PartyAudio]:
+        """Return by index the parties that send less than they should, or than their NAT needs."""
+        silent = {}
+        for index, (party, flow) in enumerate(zip(self.conversation.parties, flows, strict=True)):
+            if flow is not Flow.UNKNOWN and flow not in FLOWS_WITH_AUDIO:
+                audio = PartyAudio(self.conversation, party)
+                if audio.should_send or (audio.only_listens_behind_nat and flow is not Flow.FEW_PACKETS):
+                    silent[index] = audio
+        return silent
 
-    def _choose_remedy(
-        self, audio: PartyAudio, is_undecryptable: bool, does_peer_send: bool
-    ) -> Callable[[Remedy], None] | None:
-        if is_undecryptable:
-            return Remedy.restart_stream
-        if not audio.should_send:
-            return Remedy.ask_to_send
-        return Remedy.repeat_offer if does_peer_send and self._waited_s >= _REPEAT_OFFER_AFTER_S else None
-
-    def _report(self, conversation: Conversation, audios: list[PartyAudio], silent: dict[int, bool]) -> None:
-        """Name the parties without audio in the CDRs. `silent` says by index whether a party is undecryptable."""
-        mute = [index for index in silent if audios[index].should_send]
-        behind_nat = [index for index in silent if audios[index].is_behind_nat and not silent[index]]
+    def _report(self, silent: dict[int, PartyAudio], flows: list[Flow]) -> None:
+        """Name the parties without audio in the CDRs of a conversation that has moved."""
+        conversation = self.conversation
         fixed_keys = [index for index, risk in enumerate(self._risks) if risk is Risk.SDES_KEY]
-        deaf = [index for index in sorted({*behind_nat, *fixed_keys}) if audios[index].should_receive]
-        if not (mute or deaf):
+        undecryptable = [index for index in silent if flows[index] is Flow.UNDECRYPTABLE]
+        behind_nat = [index for index in silent if silent[index].is_behind_nat and index not in undecryptable]
+        mute = [index for index in silent if silent[index].should_send]
+        deaf = [
+            index
+            for index in sorted({*behind_nat, *fixed_keys})
+            if PartyAudio(conversation, conversation.parties[index]).should_receive
+        ]
+        if not (mute or deaf) or not any(map(has_moved, conversation.calls)):
             return
         causes = [self._risks[index] for index in (*mute, *deaf) if self._risks[index] is not Risk.SDES_ROLLOVER]
-        causes += [Risk.SDES_ROLLOVER] * any(silent.values()) + [Risk.NAT] * bool(behind_nat)
+        causes += [Risk.SDES_ROLLOVER if undecryptable else None, Risk.NAT if behind_nat else None]
         cause = next(filter(None, causes), "")
-        self._worker.counters.add(MEDIA_MOVES_WITHOUT_AUDIO, 1)
+        self.worker.counters.add(MEDIA_MOVES_WITHOUT_AUDIO, 1)
         for call in conversation.calls:
             senders, receivers = (_name_roles(conversation, call, indexes) for indexes in (mute, deaf))
             call.update_or_retry(put_missing_audio, senders, receivers, str(cause))
 
 
-def _only_listens_behind_nat(audio: PartyAudio) -> bool:
-    return audio.is_behind_nat and audio.should_receive and not audio.should_send
+def _choose_remedy(audio: PartyAudio, flow: Flow, peer_flow: Flow, waited_s: float) -> Remedy | None:
+    if flow is Flow.UNDECRYPTABLE:
+        return restart_stream
+    if not audio.should_send:
+        return ask_to_send
+    does_any_party_send = Flow.FEW_PACKETS in (flow, peer_flow) or peer_flow in FLOWS_WITH_AUDIO
+    return repeat_offer if does_any_party_send and waited_s >= _REPEAT_OFFER_AFTER_S else None
 
 
 def _name_roles(conversation: Conversation, call: Dialog, indexes: list[int]) -> list[str]:

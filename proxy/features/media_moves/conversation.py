@@ -9,10 +9,10 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
-from proxy.features.media.move_state import SESSION_LOST, MediaMove, load_move
+from proxy.features.media.move_state import BY_COMMAND, SESSION_LOST, MediaMove, load_move
 from proxy.features.media.session import MediaSession, PartySdp, decode_media_session
 
-_read_session = lru_cache(maxsize=8)(decode_media_session)  # one step reads a session many times
+_read_session = lru_cache(maxsize=128)(decode_media_session)  # for the steps of the moves that run at a time
 
 
 def leading_key(call: DialogView) -> bytes:
@@ -27,22 +27,32 @@ class Conversation:
     def __init__(self, tracker: DialogTracker, call: Dialog) -> None:
         partner = find_other_dialog_of_bridge(tracker, call)
         self.calls = [call] if partner is None else [call, partner]
+        self.parties = self._list_parties()
 
     @property
     def move(self) -> MediaMove | None:
         """The pending move. If two calls had their own before they were bridged, it is the more pressing one."""
+        if len(self.calls) == 1:
+            return load_move(self.calls[0])
         moves = filter(None, map(load_move, self.calls))
         return max(moves, key=lambda move: (move.cause == SESSION_LOST, move.state, move.serial), default=None)
 
     @property
     def sessions(self) -> list[tuple[Dialog, MediaSession]]:
         """The calls that have a session on a relay, with that session, which must not be changed."""
-        stored = [(call, _read_session(call.media_relay_state)) for call in self.calls]
-        return [(call, session) for call, session in stored if session.relay_name and session.sdp_by_tag]
+        sessions = []
+        for call in self.calls:
+            session = _read_session(call.media_relay_state)
+            if session.relay_name and session.sdp_by_tag:
+                sessions.append((call, session))
+        return sessions
 
-    @property
-    def parties(self) -> list[Party]:
-        """The parties of the answered legs that have not left, or those that have early media."""
+    def _list_sessions_from(self, party: Party) -> list[tuple[Dialog, MediaSession]]:
+        """Return `sessions` in the order in which a party's media passes them."""
+        return self.sessions if party.dialog is self.calls[0] else self.sessions[::-1]
+
+    def _list_parties(self) -> list[Party]:
+        """Return the parties of the answered legs that have not left, or those that have early media."""
         callees = [callee for call in self.calls for callee in call.callees if callee.is_confirmed]
         callees = callees or self._list_updatable_callees()
         return [party for callee in callees for party in (callee.other, callee) if party.is_in_call]
@@ -78,6 +88,21 @@ class Conversation:
         is_settled = all(call.state == DialogState.CONFIRMED and not call.transfer_state for call in self.calls)
         return is_settled and len(self.parties) == 2
 
+    def is_movable(self, move: MediaMove) -> bool:
+        """Return True for an established call. Early media that has failed gets one attempt, by UPDATE."""
+        is_first_attempt = move.cause != BY_COMMAND and not move.failures
+        return self.is_established or (is_first_attempt and self.has_early_media)
+
+    @property
+    def has_pending_offer(self) -> bool:
+        """True while a relay session awaits an offer or an answer."""
+        return not all(session.offerer_tag and session.answerer_tag for _, session in self.sessions)
+
+    @property
+    def lacks_answer(self) -> bool:
+        """True if a party's SDP is not stored, because its node failed before replicating it."""
+        return not all(map(self.sdp_from, self.parties))
+
     @property
     def can_return(self) -> bool:
         """True if a move has created the current sessions, and has kept those before them."""
@@ -85,14 +110,14 @@ class Conversation:
 
     def sdp_from(self, party: Party) -> bytes:
         """Return a party's latest SDP as the first relay on its way received it; empty if none is stored."""
-        for call, session in sorted(self.sessions, key=lambda item: item[0] is not party.dialog):
+        for call, session in self._list_sessions_from(party):
             tag = self._tag_in(call, party)
             return session.negotiated_sdp_from(tag) if tag in session.sdp_by_tag else b""
         return b""
 
     def sdp_after_relays(self, party: Party) -> bytes:
         """Return a party's latest SDP as the last relay on its way rewrote it; empty if none is stored."""
-        for call, session in sorted(self.sessions, key=lambda item: item[0] is party.dialog):
+        for call, session in reversed(self._list_sessions_from(party)):
             stored = session.sdp_by_tag.get(self._tag_in(call, party))
             return b"" if stored is None else stored.rewritten_sdp
         return b""
@@ -109,15 +134,15 @@ class Conversation:
 
     def find_nearest_session(self, party: Party, before_move: bool = False) -> tuple[Dialog, MediaSession, bytes]:
         """Return the call and the session to which a party sends its media, and its tag there. There must be one."""
-        call, session = min(self.sessions, key=lambda item: item[0] is not party.dialog)
+        call, session = self._list_sessions_from(party)[0]
         if before_move and call.media_before_move:
             session = _read_session(call.media_before_move)
         return call, session, self._tag_in(call, party)
 
     def _find_original_session(self, party: Party) -> tuple[MediaSession, bytes, bytes]:
         """Return a party's nearest session as it was before the move, with its own and its peer's tag there."""
-        peer = next(each for each in self.parties if each.reference != party.reference)
-        for call, session in sorted(self.sessions, key=lambda item: item[0] is not party.dialog):
+        peer = self.parties[1] if party is self.parties[0] else self.parties[0]
+        for call, session in self._list_sessions_from(party):
             original = _read_session(call.media_before_move) if call.media_before_move else session
             return original, self._tag_in(call, party), self._tag_in(call, peer)
         return MediaSession(), b"", b""

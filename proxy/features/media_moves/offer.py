@@ -2,35 +2,84 @@
 
 from __future__ import annotations
 
-from proxy.core.context import WorkerContext
+import re
+from typing import Final
+
+from proxy.core.async_operations import AsyncOperation
+from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.fork_tracker import put_exchanged_sdp
 from proxy.features.media.bridged_media import find_transferable_legs, party_address
+from proxy.features.media.move_state import MoveState
 from proxy.features.media.receiving_leg import ReceivingLeg, produce_sdp
+from proxy.features.media_moves.conversation import Conversation
+from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
+from proxy.features.uac.change import Change, Outcome, Result, Urgency
+from proxy.features.uac.leg import Legs
 from proxy.features.uac.sdp_path import SdpCallback, SdpPath, wrap_sdp_in_synthetic_request
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from proxy.sip.sdp_narrowing import with_codec_of, with_crypto_suite_of
+from proxy.sip.sdp_streams import fit_streams
+
+# Longer than a re-INVITE can take, with its challenges and retries. An abandoned exchange reports no result.
+OFFER_TIMEOUT_S: Final = 200.0
+_RTPMAP_PATTERN: Final = re.compile(rb"\na=rtpmap:(\d+) +([^/\s]+/\d+)")  # payload type, and name with clock rate
 
 
 class MoveOffer(SdpPath):
-    """The path of an offer from `sender` to its peer. Without `passes_relays`, the relays have already rewritten it.
+    """An offer to the party with `index` in a conversation, and the path of its SDP.
 
-    The offer keeps the codec and the crypto suite of `negotiated`, the recipient's last answer and offer.
+    Without `passes_relays`, the relays have already rewritten the SDP, and do not get the answer. The offer keeps the
+    codec and the crypto suite that the party has negotiated.
     """
 
-    def __init__(
-        self, worker: WorkerContext, sender: Party, passes_relays: bool, negotiated: tuple[bytes, bytes]
-    ) -> None:
-        self._worker, self._passes_relays, self._negotiated = worker, passes_relays, negotiated
-        self.is_overtaken = False  # the call has been answered, transferred or retrieved meanwhile
+    def __init__(self, legs: Legs, conversation: Conversation, index: int, passes_relays: bool) -> None:
+        recipient, sender = conversation.parties[index], conversation.parties[1 - index]
+        self.index = index
+        self.peer_sdp = conversation.sdp_from(sender) if passes_relays else conversation.sdp_after_relays(sender)
         self.sent_sdp = b""
-        self.answer_for_peer = b""  # the answer after the relays
+        self.state_before = int(MoveState.NOT_STARTED)  # of the move, which applies again if the party rejects this
+        self.is_overtaken = False  # the call has been answered, transferred or retrieved meanwhile
+        self._worker = legs.worker
+        self._recipient = legs.leg(recipient.reference)
+        self._passes_relays = passes_relays
+        self._recipient_sdp = conversation.sdp_from(recipient)
+        self._negotiated = conversation.negotiated_sdps(recipient)
+        self._operation = AsyncOperation()
         sender.dialog.select_sender(sender.callee_tag, sender.is_caller)
-        self._legs = find_transferable_legs(worker, sender.dialog)
+        self._legs = find_transferable_legs(legs.worker, sender.dialog)
         self._call_states = {call.key: (call.bridge_state, call.answered_ms) for call in self._legs.calls}
+
+    def send(self, sdp: bytes | None = None) -> AsyncOperation:
+        """Offer `sdp`, by default `peer_sdp`. Return the operation that is done when there is a `result`."""
+        if sdp := self.peer_sdp if sdp is None else sdp:
+            if not self._passes_relays:
+                sdp = fit_streams(sdp, self._recipient_sdp, is_answer=False)
+            change = Change(sdp, self._operation.finish, self, urgency=Urgency.RESTORES_AUDIO, waits_out_glare=False)
+            self._recipient.modify(change)
+        else:
+            self._operation.finish(Result(Outcome.NOT_SENT))
+        return self._operation
+
+    @property
+    def result(self) -> Result:
+        """The result of the offer; a timeout if it has none."""
+        return self._operation.result or Result(Outcome.TIMED_OUT)
+
+    @property
+    def is_accepted(self) -> bool:
+        """True if the party has responded with a 2xx."""
+        return self.result.outcome is Outcome.ACCEPTED
+
+    def end_call_if_unknown(self, party: Party) -> None:
+        """Treat a 481 to the offer like one to a ping."""
+        if self.result.status == STATUS_NO_SUCH_DIALOG:
+            epoch = party.dialog.sharing_tag_epoch()
+            reason = EndReason.REINVITE_PING_TIMEOUT
+            self._recipient.client.on_ping_status(party.reference, reason, epoch, STATUS_NO_SUCH_DIALOG)
 
     def to_party(self, party: Party, method: str, sdp: bytes, on_sdp: SdpCallback) -> None:
         """Pass the offer through the relays."""
@@ -85,11 +134,23 @@ class MoveOffer(SdpPath):
 
     def outdates(self, earlier: MoveOffer) -> bool:
         """Return True if this answer differs so much from what the peer accepted `earlier` that it must be told."""
+        if _renumbers_formats(earlier.sent_sdp, self.result.relayed_sdp):
+            return True
         offered, chosen, current = (
-            parse_sdp(sdp).streams for sdp in (earlier.sent_sdp, earlier.answer_for_peer, self.answer_for_peer)
+            parse_sdp(sdp).streams for sdp in (earlier.sent_sdp, earlier.result.relayed_sdp, self.result.relayed_sdp)
         )
         for old, used, new in zip(offered, chosen, current, strict=False):
             is_codec_gone = any(codec in old.codecs and codec not in new.codecs for codec in used.codecs[:1])
             if used.port and (is_codec_gone or (old.address, old.port) != (new.address, new.port)):
                 return True
         return False
+
+
+def _renumbers_formats(earlier_sdp: bytes, sdp: bytes) -> bool:
+    """Return True if a party's SDP has given up the payload type that an earlier one had for a format, such as DTMF.
+
+    A party may adopt the types of an offer (RFC 3264 §6.1), and its peer must then send those.
+    """
+    earlier_formats, formats = (set(_RTPMAP_PATTERN.findall(each.lower())) for each in (earlier_sdp, sdp))
+    earlier_names = {name for _, name in earlier_formats - formats}
+    return any(name in earlier_names for _, name in formats - earlier_formats)

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from functools import lru_cache
 
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.view import Party
-from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.nat_mapping import load_nat_mapping
-from proxy.features.media.relays import NgResponse
-from proxy.features.media.rtp_activity import PartyActivity, read_activity
+from proxy.features.media.one_way_audio import announces_silence_suppression
+from proxy.features.media.rtp_activity import Flow, PartyActivity, SessionActivity, judge_packets, read_activity
 from proxy.features.media_moves.conversation import Conversation
+from proxy.features.media_moves.conversation_job import ConversationJob
 from proxy.sip.sdp import NULL_ADDRESSES, MediaStream, parse_sdp
-
-Activities = list[PartyActivity | None]  # in the order of `Conversation.parties`; None proves nothing
 
 
 class PartyAudio:
@@ -35,7 +31,18 @@ class PartyAudio:
             is_hidden or bool(load_nat_mapping(call, session.tag_at_relay(tag)))
         )
 
+    @property
+    def only_listens_behind_nat(self) -> bool:
+        """True for a held party that a new relay cannot reach before it has sent a packet."""
+        return self.is_behind_nat and self.should_receive and not self.should_send
 
+    @property
+    def suppresses_silence(self) -> bool:
+        """True if the party may send nothing while it does not talk."""
+        return announces_silence_suppression(self.sdp)
+
+
+@lru_cache(maxsize=128)
 def _find_audio(sdp: bytes) -> MediaStream | None:
     return next((stream for stream in parse_sdp(sdp).streams if stream.kind == "audio" and stream.port), None)
 
@@ -44,23 +51,33 @@ def _flows(source: MediaStream, sink: MediaStream) -> bool:
     return "send" in source.direction and "recv" in sink.direction and sink.address not in NULL_ADDRESSES
 
 
-def query_parties(
-    media: MediaAnchor, conversation: Conversation, on_result: Callable[[Activities], None], before_move: bool = False
-) -> None:
-    """Query the session to which each party sends, or with `before_move` the one that a pending move replaces."""
-    activities: Activities = [None] * len(conversation.parties)
-    pending: dict[tuple[str, bytes], dict[int, bytes]] = {}  # for each relay and session, the tags by party index
-    for index, party in enumerate(conversation.parties):
-        call, session, tag = conversation.find_nearest_session(party, before_move)
-        session_id = call_id_at_media_relay(call, session.relay_call_id_suffix)
-        pending.setdefault((session.relay_name, session_id), {})[index] = session.tag_at_relay(tag)
+class PacketWatch:
+    """Queries the session to which each party sends, or with `before_move` the one that a pending move replaces."""
 
-    def on_response(key: tuple[str, bytes], response: NgResponse | None) -> None:
-        activity = read_activity(response)
-        for index, tag in pending.pop(key).items():
-            activities[index] = None if activity is None else activity.parties.get(tag)
-        if not pending:
-            on_result(activities)
+    def __init__(self, job: ConversationJob, before_move: bool = False) -> None:
+        self._job = job
+        self._before_move = before_move
+        self._latest: list[PartyActivity | None] = [None, None]  # in the order of `Conversation.parties`
+        self.query_count = 0
 
-    for key in list(pending):
-        media.relay_client.liveness.query_session(*key, partial(on_response, key))
+    async def judge_parties(self) -> list[Flow]:
+        """Return what the relays receive from each of the two parties, compared with the previous query."""
+        job, conversation = self._job, self._job.conversation
+        nearest = [conversation.find_nearest_session(party, self._before_move) for party in conversation.parties]
+        activity_by_call: dict[bytes, SessionActivity | None] = {}
+        latest = []
+        for call, session, tag in nearest:
+            if call.key not in activity_by_call:
+                activity_by_call[call.key] = read_activity(await job.query_session(call, session), job.worker.wall_ms)
+            activity = activity_by_call[call.key]
+            latest.append(None if activity is None else activity.parties.get(session.tag_at_relay(tag)))
+        flows = list(map(judge_packets, latest, self._latest))
+        self._latest = latest
+        self.query_count += 1
+        return flows
+
+    async def list_rising_parties(self) -> list[int]:
+        """Return the indexes of the parties that have sent packets since the previous query."""
+        was_known = [activity is not None for activity in self._latest]
+        flows = await self.judge_parties()
+        return [index for index, flow in enumerate(flows) if was_known[index] and flow in (Flow.SENDING, Flow.TALKING)]

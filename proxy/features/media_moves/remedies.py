@@ -1,81 +1,124 @@
-"""Further offers to a party that has accepted a move, but has no audio with the new relay."""
+"""Further offers to a party that has accepted a move, but has no audio with the new relay.
+
+Two remedies put a party into a temporary state that the relays and its peer do not see. The call's record names that
+party until it has accepted the real session again, so that any worker can finish the remedy.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-from proxy.features.media.anchoring import MediaAnchor
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.optional_fields import UNFINISHED_REMEDY_FIELD
+from proxy.dialog.view import Party
+from proxy.features.media.move_state import BY_COMMAND, MoveState, has_unfinished_remedy
 from proxy.features.media_moves.conversation import Conversation
-from proxy.features.media_moves.offer import MoveOffer
-from proxy.features.uac.change import Change, Outcome, Result, Urgency
-from proxy.features.uac.dialog_client import OneShotCallback
-from proxy.features.uac.leg import Legs
+from proxy.features.media_moves.conversation_job import ConversationJob, retry_delay_ms
+from proxy.features.media_moves.offer import OFFER_TIMEOUT_S, MoveOffer
+from proxy.features.uac.change import Outcome
 from proxy.sip.sdp import parse_sdp
 from proxy.sip.sdp_streams import split_sections, without_direction
 
 _SENDING_TIME_S: Final = 0.25  # for which a held party is asked to send
+_BUSY_RECHECK_S: Final = 2.0
+
+Remedy = Callable[[ConversationJob, int], Awaitable[None]]  # gets the party's index
 
 
-class Remedy:
-    """One remedy for the party with `index` in a conversation. `on_done` is called once, whatever the outcome.
+async def repeat_offer(job: ConversationJob, index: int) -> None:
+    """Offer the current session again, so that a party that has latched on to the old relay looks again."""
+    if job.may_try_remedy():
+        await _offer(job, index)
 
-    `load` returns the current conversation, or None if it has ended or something else is changing it.
+
+async def ask_to_send(job: ConversationJob, index: int) -> None:
+    """Take a party off hold for a moment, so that its packets open its NAT and show the relay its address."""
+    if await _offer_temporarily(job, index, without_direction):
+        await job.sleep(_SENDING_TIME_S)
+        await repeat_offer(job, index)
+
+
+async def restart_stream(job: ConversationJob, index: int) -> None:
+    """Make a party start a new SRTP context, by moving its audio to a spare m= line and back (RFC 3264 §8.1, §8.2).
+
+    PJSIP keeps its rollover counter through any change of address, key or crypto suite.
     """
+    if not (await _offer(job, index, _with_spare_stream)).is_accepted or not job.may_try_remedy():
+        return
+    _, spare_stream = _find_streams(job.conversation.sdp_from(job.conversation.parties[index]))
+    if spare_stream and await _offer_temporarily(job, index, _with_swapped_streams):
+        await repeat_offer(job, index)
 
-    def __init__(
-        self, media: MediaAnchor, load: Callable[[], Conversation | None], index: int, on_done: Callable[[], object]
-    ) -> None:
-        self._worker, self._load, self._index, self._on_done = media.worker, load, index, on_done
 
-    def repeat_offer(self) -> None:
-        """Offer the current session again, so that a party that has latched on to the old relay looks again."""
-        self._offer(bytes, True, self._on_done)
+async def finish_remedy(job: ConversationJob) -> None:
+    """Offer the real session to a party that a remedy has left in a temporary state, until it accepts."""
+    failures = 0
+    delay_s = 0.0
+    while _find_unfinished_remedy(job.conversation) is not None:
+        await job.sleep(delay_s if job.may_try_remedy() else max(delay_s, _BUSY_RECHECK_S))
+        index = _find_unfinished_remedy(job.conversation)
+        if index is not None and _may_finish_remedy(job.conversation):
+            offer = await _offer(job, index)
+            delay_s = offer.result.retry_after_s or retry_delay_ms(failures) / 1_000
+            failures += 1
+    for call in filter(has_unfinished_remedy, job.conversation.calls):  # that party has left
+        call.update_or_retry(Dialog.put_optional_field, UNFINISHED_REMEDY_FIELD, b"")
 
-    def ask_to_send(self) -> None:
-        """Take a party off hold for a moment, so that its packets open its NAT and show the relay its address."""
-        timers = self._worker.transaction_layer.timers
 
-        def hold_again() -> None:
-            timers.start(self._worker.now, _SENDING_TIME_S, OneShotCallback(self.repeat_offer), 0)
+def _may_finish_remedy(conversation: Conversation) -> bool:
+    """Return False during a transfer, or a move that will offer the real session itself.
 
-        self._offer(without_direction, False, hold_again)
+    A pending offer does not count, because it may be that of a crashed worker.
+    """
+    move = conversation.move
+    may_never_move = move is None or (move.cause == BY_COMMAND and move.state == MoveState.NOT_STARTED)
+    return conversation.is_established and may_never_move
 
-    def restart_stream(self) -> None:
-        """Make a party start a new SRTP context, by moving its audio to a spare m= line and back (RFC 3264 §8.1, §8.2).
 
-        PJSIP keeps its rollover counter through any change of address, key or crypto suite.
-        """
-        self._offer(_with_spare_stream, True, self._use_spare_stream)
+def _find_unfinished_remedy(conversation: Conversation) -> int | None:
+    """Return the index of the party that may be in the temporary state of a remedy, or None."""
+    if any(map(has_unfinished_remedy, conversation.calls)):
+        for index, party in enumerate(conversation.parties):
+            if party.dialog.get_optional_field(UNFINISHED_REMEDY_FIELD) == _name_role(party):
+                return index
+    return None
 
-    def _use_spare_stream(self) -> None:
-        conversation = self._load()
-        if conversation is not None and _find_streams(conversation.sdp_from(conversation.parties[self._index]))[1]:
-            self._offer(_with_swapped_streams, False, self.repeat_offer)
-        else:
-            self._on_done()
 
-    def _offer(self, edit: Callable[[bytes], bytes], passes_relays: bool, on_accepted: Callable[[], object]) -> None:
-        """Offer the party its peer's SDP after `edit`. Without `passes_relays`, the relays do not see the exchange."""
-        if (conversation := self._load()) is None:
-            self._on_done()
-            return
-        party, sender = conversation.parties[self._index], conversation.parties[1 - self._index]
-        path = MoveOffer(self._worker, sender, passes_relays, conversation.negotiated_sdps(party))
-        sdp = conversation.sdp_from(sender) if passes_relays else conversation.sdp_after_relays(sender)
+def forget_remedy(conversation: Conversation, index: int) -> None:
+    """Record that the party with this index has the real session."""
+    if _find_unfinished_remedy(conversation) == index:
+        conversation.parties[index].dialog.update_or_retry(Dialog.put_optional_field, UNFINISHED_REMEDY_FIELD, b"")
 
-        def on_result(result: Result) -> None:
-            if result.outcome is Outcome.ACCEPTED:
-                on_accepted()
-            else:
-                path.undo(party)
-                self._on_done()
 
-        if sdp:
-            change = Change(edit(sdp), on_result, path, urgency=Urgency.RESTORES_AUDIO, waits_out_glare=False)
-            self._worker.features[Legs].leg(party.reference).modify(change)
-        else:
-            self._on_done()
+def _name_role(party: Party) -> bytes:
+    return b"caller" if party.is_caller else b"callee"
+
+
+async def _offer_temporarily(job: ConversationJob, index: int, edit: Callable[[bytes], bytes]) -> bool:
+    """Store that a party must get the real session again, and offer it an edited one. Return True if it accepts."""
+    party = job.conversation.parties[index]
+    if not party.dialog.update(Dialog.put_optional_field, UNFINISHED_REMEDY_FIELD, _name_role(party)):
+        return False
+    offer = await _offer(job, index, edit, passes_relays=False)
+    if offer.result.outcome in (Outcome.REJECTED, Outcome.BUSY, Outcome.NOT_SENT):
+        forget_remedy(job.conversation, index)
+    return offer.is_accepted
+
+
+async def _offer(
+    job: ConversationJob, index: int, edit: Callable[[bytes], bytes] = bytes, passes_relays: bool = True
+) -> MoveOffer:
+    """Offer a party its peer's SDP after `edit`. Without `passes_relays`, the relays do not see the exchange."""
+    party = job.conversation.parties[index]
+    offer = MoveOffer(job.legs, job.conversation, index, passes_relays)
+    await job.wait(offer.send(offer.peer_sdp and edit(offer.peer_sdp)), OFFER_TIMEOUT_S)
+    if not offer.is_accepted:
+        offer.undo(party)
+        offer.end_call_if_unknown(party)
+    elif passes_relays:
+        forget_remedy(job.conversation, index)
+    return offer
 
 
 def _find_streams(sdp: bytes) -> tuple[int, int]:

@@ -28,6 +28,9 @@ class Risk(StrEnum):
 
 def find_encryption_risk(conversation: Conversation, party: Party, packets: int = 0) -> Risk | None:
     """Return what may keep a party that has sent so many `packets` from using the keys of a new session."""
+    own_sdp = conversation.sdp_from(party)
+    if b"a=crypto:" not in own_sdp and b"a=fingerprint:" not in own_sdp:
+        return None
     audio, (call, session, tag) = PartyAudio(conversation, party), conversation.find_nearest_session(party)
     if party.is_local or audio.uses_ice:
         return None

@@ -1,80 +1,69 @@
-"""The second for which a move by command keeps the old session, until the new one receives the parties' audio."""
+"""The second for which a move keeps an old session that may work, until the new one receives the parties' audio."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 
-from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media_moves.conversation import Conversation
-from proxy.features.media_moves.party_audio import Activities, PartyAudio, query_parties
-from proxy.features.media_moves.remedies import Remedy
-from proxy.transaction.timers import TimerOwner
+from proxy.features.media.rtp_activity import FLOWS_WITH_AUDIO, Flow
+from proxy.features.media_moves.conversation_job import ConversationJob
+from proxy.features.media_moves.party_audio import PacketWatch, PartyAudio
+from proxy.features.media_moves.remedies import repeat_offer, restart_stream
 
 _INTERVAL_S: Final = 0.25
-_MIN_PACKETS: Final = 3  # a party may send one or two before it latches on to the old relay
 _DURATION_S: Final = 0.9
 
 
-class MoveTrial(TimerOwner):
-    """Watches the parties that were sending before a move.
+async def find_silenced_party(job: ConversationJob, talkers: list[int], can_query_old_relay: bool) -> int | None:
+    """Watch the parties with the indexes `talkers`. Return the index of one that the move has silenced, or None.
 
-    A party may simply have stopped talking. So the trial fails only if the new relay cannot decrypt its packets, if
-    they still arrive at the old one, or if it is behind NAT, where it hears nothing until it sends.
-
-    `on_result` gets the index of that party, or None if the move may stand.
-    `load` returns the current conversation, or None if it has ended or something else is changing it.
+    A party may simply have stopped talking. So it counts as silenced only if the new relay cannot decrypt its packets,
+    if they still arrive at the old one, or as `_is_cut_off` says. One remedy may be tried first.
     """
+    new_session = PacketWatch(job)
+    old_session = PacketWatch(job, before_move=True)
+    ends_at = job.worker.now + _DURATION_S
+    left_behind: list[int] = []
+    may_try_remedy = True
+    while True:
+        await job.sleep(_INTERVAL_S)
+        flows = await new_session.judge_parties() if job.may_try_remedy() else []
+        if not job.may_try_remedy():
+            return None
+        talkers = [index for index in talkers if _is_in_doubt(flows, index, can_query_old_relay)]
+        undecryptable = [index for index in talkers if flows[index] is Flow.UNDECRYPTABLE]
+        if not talkers or (undecryptable and not may_try_remedy):
+            return next(iter(undecryptable), None)
+        if can_query_old_relay and not undecryptable:
+            rising = await old_session.list_rising_parties()
+            left_behind = [index for index in talkers if index in left_behind or index in rising]
+            if not job.may_try_remedy():
+                return None
+        is_last = job.worker.now >= ends_at and old_session.query_count != 1  # one query cannot show a rise
+        if is_last and not undecryptable:
+            cut_off = [index for index in talkers if _is_cut_off(job, flows, index, can_query_old_relay)]
+            return next(iter(left_behind or cut_off), None)
+        if may_try_remedy and (undecryptable or left_behind):
+            may_try_remedy = False
+            await (restart_stream(job, undecryptable[0]) if undecryptable else repeat_offer(job, left_behind[0]))
 
-    def __init__(
-        self,
-        media: MediaAnchor,
-        load: Callable[[], Conversation | None],
-        indexes: list[int],
-        on_result: Callable[[int | None], None],
-    ) -> None:
-        self._media, self._load, self._indexes, self._on_result = media, load, indexes, on_result
-        self._ends_at, self._has_tried_remedy = media.worker.now + _DURATION_S, False
-        self._packets_at_old_relay: dict[int, int] = {}  # in the first round; its kernel module reports once a second
-        self._wait()
 
-    def _wait(self) -> None:
-        self._media.worker.transaction_layer.timers.start(self._media.worker.now, _INTERVAL_S, self, 0)
+def _is_in_doubt(flows: list[Flow], index: int, can_query_old_relay: bool) -> bool:
+    """Return True if further packet counts may show that a party has been silenced."""
+    if flows[index] is Flow.UNKNOWN or flows[index] in FLOWS_WITH_AUDIO:
+        return False
+    if can_query_old_relay or flows[index] is Flow.UNDECRYPTABLE:
+        return True  # even after a few packets, it may latch on to the old relay
+    return flows[index] is not Flow.FEW_PACKETS and flows[1 - index] in (Flow.FEW_PACKETS, *FLOWS_WITH_AUDIO)
 
-    def on_timer(self, timer: int, now: float) -> None:
-        """Query the new session."""
-        if (conversation := self._load()) is None:
-            self._on_result(None)
-        else:
-            query_parties(self._media, conversation, partial(self._on_new_session, conversation))
 
-    def _on_new_session(self, conversation: Conversation, activities: Activities) -> None:
-        watched = {index: sent for index in self._indexes if (sent := activities[index]) is not None}
-        undecryptable = [index for index, sent in watched.items() if sent.is_undecryptable]
-        self._indexes = [
-            index for index, sent in watched.items() if sent.packets < _MIN_PACKETS or sent.is_undecryptable
-        ]
-        if undecryptable and not self._has_tried_remedy:
-            self._has_tried_remedy = True
-            Remedy(self._media, self._load, undecryptable[0], self._wait).restart_stream()
-        elif undecryptable or not self._indexes:
-            self._on_result(next(iter(undecryptable), None))
-        else:
-            query_parties(self._media, conversation, partial(self._on_old_session, conversation), before_move=True)
+def _is_cut_off(job: ConversationJob, flows: list[Flow], index: int, can_query_old_relay: bool) -> bool:
+    """Return True if a party that has sent the new relay no audio is better off with the old one.
 
-    def _on_old_session(self, conversation: Conversation, activities: Activities) -> None:
-        packets = {index: sent.packets for index in self._indexes if (sent := activities[index]) is not None}
-        left_behind = [
-            index for index, count in packets.items() if count > self._packets_at_old_relay.get(index, count)
-        ]
-        is_last = self._media.worker.now >= self._ends_at and (self._packets_at_old_relay or not packets)
-        self._packets_at_old_relay = packets | self._packets_at_old_relay
-        if is_last:
-            audios = {index: PartyAudio(conversation, conversation.parties[index]) for index in self._indexes}
-            self._on_result(next(iter(left_behind or [index for index in audios if audios[index].is_behind_nat]), None))
-        elif left_behind and not self._has_tried_remedy:
-            self._has_tried_remedy = True
-            Remedy(self._media, self._load, left_behind[0], self._wait).repeat_offer()
-        else:
-            self._wait()
+    Behind NAT, it hears nothing until it sends. If the old relay cannot be asked, a party that sends not even RTCP
+    while its peer talks has probably kept the old address, unless it has announced silence suppression.
+    """
+    audio = PartyAudio(job.conversation, job.conversation.parties[index])
+    if can_query_old_relay:
+        return audio.is_behind_nat
+    has_kept_address = flows[index] is Flow.NOTHING and not audio.suppresses_silence
+    return flows[1 - index] in FLOWS_WITH_AUDIO and (audio.is_behind_nat or has_kept_address)

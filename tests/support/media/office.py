@@ -14,7 +14,7 @@ from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.media.relays import MediaRelayClient
-from proxy.features.media_moves.scheduler import MoveScheduler, MoveSettings, encode_check_request
+from proxy.features.media_moves.mover import MediaMover, MoveSettings, encode_check_request
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.gateway_table import GatewayTable
@@ -99,8 +99,7 @@ class Office:
         self._client.set_relays({0: relays})
         self.media, defaults = MediaAnchor(worker, self._client), MediaSettings()
         settings = MoveSettings(defaults.move_calls, defaults.move_timeout, defaults.move_rate)
-        self.moves = MoveScheduler(self.media, settings, lambda: 1)
-        self.media.on_move_requested = self._check_media
+        self.moves = MediaMover(self.media, settings, lambda: 1, self._check_media)
         install_media_anchoring(worker, self.media)
 
     async def policy(self, request) -> None:

@@ -23,9 +23,10 @@ import pytest
 from proxy.api.public.request import to_public_request
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.layout import FLAG_RECORDED
+from proxy.features.dialog_tracking.takeover_scan import TakeoverScan
 from proxy.features.recording.operations import PauseRequest, describe_recording
 from proxy.features.recording.recordings import Recordings
-from proxy.features.uac.resumption import resume_calls_soon
+from proxy.features.uac.resumption import resume_answered_calls
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -202,7 +203,9 @@ class RecordingOffice(Office):
     def restart_worker(self) -> None:
         super().restart_worker()
         self._add_gateways()
-        resume_calls_soon(self.world.worker, FLAG_RECORDED, lambda _: True)
+        worker = self.world.worker
+        resume = partial(resume_answered_calls, worker, FLAG_RECORDED, lambda _: True)
+        TakeoverScan(worker, worker.dialog_tracker.store.table, [resume], includes_answered=True).start_now()
 
     async def policy(self, request) -> None:
         if request.method == "INFO":
@@ -358,7 +361,7 @@ class RecordingOffice(Office):
         self.assert_valid()
         assert not self.relay.active_call_ids()
         assert not any(recorder.open_sessions for recorder in self.recorders if recorder.status == 200)
-        assert not self.world.worker.features[Recordings].runners
+        assert not self.world.worker.features[Recordings].jobs
         cdrs = [orjson.loads(format_cdr(each, ())) for each in self.ended_calls.values()]
         summaries = [cdr["siprec"] for cdr in cdrs if "siprec" in cdr]
         total_s = sum(each["seconds_unrecorded"] for each in summaries)

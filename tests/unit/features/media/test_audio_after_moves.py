@@ -1,7 +1,9 @@
 """Decisions that depend on a relay's packet counts. A real rtpengine negotiates, and the counts are scripted."""
 
+import re
 import shutil
 from collections import defaultdict
+from functools import partial
 from math import inf
 
 import orjson
@@ -9,7 +11,7 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
-from proxy.features.media.relay_audio import MIN_SILENT_CALLS, PROOF_LIFETIME_MS
+from proxy.features.media.relay_audio import MIN_SILENCE_MS_BY_FEWER_CALLS, MIN_SILENT_CALLS, PROOF_LIFETIME_MS
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from tests.support.media.offer_answer import streams_of
 from tests.support.media.office import RELAY_NAMES, Office
@@ -29,6 +31,7 @@ class CountingOffice(Office):
     def __init__(self, *arguments):
         self.stops_at = defaultdict(lambda: inf)  # by session and the party's tag
         self.behind_nat, self.final_timeouts = set(), 0
+        self.sends_rtcp = set()
         self.is_undecryptable = lambda tag: False  # at the new session
         self._started_at = {}
         super().__init__(*arguments)
@@ -55,6 +58,8 @@ class CountingOffice(Office):
             count, is_rejected = max(0, int(50 * (until - started_at))), is_new and self.is_undecryptable(tag)
             stream[b"stats"] = {"packets": count * (not is_rejected), "errors": count * is_rejected}
             stream[b"last packet"], stream[b"SSRC"], response[b"last signal"] = int(until), count, 0
+            for rtcp in leg[b"medias"][0][b"streams"][1:]:
+                rtcp[b"stats"], rtcp[b"last packet"] = {"packets": int(tag in self.sends_rtcp)}, int(until)
             if tag in self.behind_nat and count:
                 stream[b"endpoint"] = PUBLIC
         return cookie + b" " + bencode_dumps(response)
@@ -186,6 +191,57 @@ def test_party_that_latches_after_its_first_packets_gets_the_offer_again(office)
     assert (len(list_offers(party)), office.list_moves()[0]["no_audio_from"]) == (2, ["caller"])
 
 
+# -- a relay whose control port is silent ---------------------------------------------------------
+
+
+def cut_control_link(office):
+    office.is_unreachable_relay_silent = True
+    office.expected_warnings.add("cannot move media")
+    office.start_move("cut link")
+
+
+@pytest.mark.parametrize("index", [0, 1], ids=["caller", "callee"])
+@pytest.mark.parametrize("habit", ["keeps the address", "is muted behind NAT", "is undecryptable"])
+def test_party_that_a_move_silences_returns_to_a_relay_that_may_work(office, index, habit):
+    calls = office.connect("srtp" if habit == "is undecryptable" and not index else "rtp")
+    party, sessions, ports = calls[index], office.relay.active_call_ids(), [streams_of(x.remote)[0].port for x in calls]
+    if habit == "is muted behind NAT":
+        office.behind_nat = office.sends_rtcp = {tag_of(party)}
+    office.wait(2)
+    if habit == "is undecryptable" and not index:
+        office.is_undecryptable = lambda tag: tag == tag_of(party)
+    else:
+        office.stop(NEW, party)
+    cut_control_link(office), office.wait(16)
+    assert (office.list_moves(), [streams_of(call.remote)[0].port for call in calls]) == ([], ports)
+    assert 0 < orjson.loads(office.dialogs()[0].media_stats)["seconds_interrupted"] < 3
+    office.assert_connected(*calls)
+    office.unreachable_relays.clear(), office.wait(3)
+    assert (office.relay.active_call_ids(), office.dialogs()[0].media_move) == (sessions, b"")
+
+
+@pytest.mark.parametrize("habit", ["talks", "sends only RTCP", "suppresses silence", "is held", "both are quiet"])
+def test_quiet_party_does_not_keep_a_call_on_a_silent_relay(office, habit):
+    alice, bob = office.connect(session_lines="a=silenceSupp:on\r\n" * (habit == "suppresses silence"))
+    habit == "is held" and bob.hold()
+    office.sends_rtcp = {tag_of(alice)} if habit == "sends only RTCP" else set()
+    office.stop(NEW, *{"talks": [], "both are quiet": [alice, bob]}.get(habit, [alice]))
+    cut_control_link(office), office.wait(7)
+    (move,) = office.list_moves()
+    assert (move["cause"], move["seconds"] < 5.5, office.count_warnings("cannot move media")) == (
+        *("relay_unreachable", True, 0),
+    )
+
+
+def test_call_that_has_returned_to_a_dead_relay_moves_once_its_party_talks(office):
+    calls = office.connect()
+    office.stop(NEW, calls[0]), cut_control_link(office), office.wait(7)
+    assert (office.list_moves(), office.count_warnings("cannot move media")) == ([], 1)
+    office.resume(NEW, calls[0]), office.wait(5)
+    assert len(office.list_moves()) == 1
+    office.assert_connected(*calls)
+
+
 # -- NAT ------------------------------------------------------------------------------------------
 
 
@@ -210,6 +266,58 @@ def test_held_phone_behind_nat_is_asked_to_send(office, is_behind_nat, sends_whe
     bob.hold(False), alice.hold(False)
     assert (PUBLIC[b"address"] in list_destinations(office)) == is_behind_nat
     office.assert_valid()
+
+
+@pytest.mark.parametrize("remedy", ["hold", "stream"])
+@pytest.mark.parametrize("fault", [500, 488, 491, "crash before it", "crash during it"])
+def test_remedy_is_finished_if_its_last_offer_fails(office, remedy, fault):
+    alice, bob = office.connect("srtp" if remedy == "stream" else "rtp")
+    if remedy == "hold":
+        office.behind_nat = {tag_of(alice)}
+        office.wait(2), bob.hold(), office.stop(OLD, alice), office.stop(NEW, alice)
+    else:
+        office.is_undecryptable = lambda tag: tag == tag_of(alice) and len(list_offers(alice)) < 3
+    is_temporary = lambda offer: offer[0].direction == "sendrecv" if remedy == "hold" else not offer[0].port  # noqa: E731
+    alice.endpoint.checker.checks_origin = False  # an offer that a crash has lost uses up a version
+    faults = [fault]
+
+    def inject():
+        if faults and any(map(is_temporary, list_offers(alice))):
+            alice.endpoint.reinvite_status = fault if isinstance(fault, int) else 200
+            if fault != "crash during it" or not is_temporary(list_offers(alice)[-1]):
+                isinstance(faults.pop(), str) and office.restart_worker()
+
+    office.before_delivery = inject
+    office.start_move("restart"), office.wait(3)
+    assert not faults
+    alice.endpoint.reinvite_status = 200
+    office.wait(8)
+    offer, answer = streams_of(alice.remote), streams_of(alice.local)
+    assert (is_temporary(offer), answer[0].direction) == (False, "recvonly" if remedy == "hold" else "sendrecv")
+    assert answer[0].port
+    offer_count = len(list_offers(alice))
+    office.wait(70)
+    assert len(list_offers(alice)) == offer_count
+    office.assert_valid()
+
+
+def test_no_sdp_shows_the_private_address_after_a_move(office):
+    alice, bob = calls = office.connect()
+    office.behind_nat = {tag_of(alice), tag_of(bob)}
+    office.wait(2), office.start_move("restart"), office.wait(2)
+    assert PUBLIC[b"address"] in list_destinations(office)
+    assert {line for call in calls for line in call.remote.splitlines() if line.startswith("c=")} == {
+        f"c=IN IP4 {office.relay.host}"
+    }
+
+
+def test_no_sdp_shows_a_session_level_address_that_the_streams_override(office):
+    alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    for phone in (alice, bob):
+        phone.edit_sdp = lambda sdp, host=phone.host: sdp.replace("\r\na=rtpmap", f"\r\nc=IN IP4 {host}\r\na=rtpmap")
+    calls = alice.dial("bob"), bob.call
+    assert not [call for call in calls for phone in (alice, bob) if f"c=IN IP4 {phone.host}\r" in call.remote]
+    office.assert_connected(*calls)
 
 
 def test_command_waits_until_a_muted_phone_behind_nat_talks(office):
@@ -262,16 +370,28 @@ def test_relay_without_audio_loses_all_its_calls_and_gets_no_new_ones(office, fi
     assert is_first_relay_chosen(office)
 
 
-@pytest.mark.parametrize("silence", ["few", "on hold", "one talks", "one after the other", "one party each", "no RTP"])
+@pytest.mark.parametrize(("count", "silence_ms"), MIN_SILENCE_MS_BY_FEWER_CALLS.items())
+def test_relay_without_audio_is_noticed_later_if_it_has_few_calls(office, count, silence_ms):
+    calls = connect_on_first_relay(office, count)
+    office.stop(OLD, *(call for pair in calls for call in pair)), office.wait(silence_ms // 1_000 - 1)
+    assert (office.list_moves(), is_first_relay_chosen(office)) == ([], True)
+    office.wait(6)
+    assert [move["cause"] for move in office.list_moves()] == ["relay_without_audio"] * count
+    assert not is_first_relay_chosen(office)
+
+
+@pytest.mark.parametrize(
+    "silence", ["only one call", "on hold", "one talks", "one after the other", "one party each", "no RTP"]
+)
 def test_quiet_calls_do_not_make_a_relay_suspect(office, silence):
     if silence == "no RTP":
         office.stops_at = defaultdict(float)
-    calls = connect_on_first_relay(office, MIN_SILENT_CALLS + (-1 if silence == "few" else 1))
+    calls = connect_on_first_relay(office, 1 if silence == "only one call" else MIN_SILENT_CALLS + 1)
     for pair in calls[silence == "one talks" :]:
         silence == "on hold" and pair[0].hold()
         office.stop(OLD, *pair[silence == "one party each" :]) if silence != "no RTP" else None
         office.wait(2 * (silence == "one after the other"))
-    office.wait(8)
+    office.wait(30 if silence == "only one call" else 8)
     assert not [event for event in office.world.log.events if event[0] == "warning"]
     assert (office.list_moves(), is_first_relay_chosen(office)) == ([], True)
 
@@ -285,7 +405,7 @@ def test_parties_that_only_open_their_nat_do_not_make_a_relay_suspect(office):
 
 def test_calls_that_all_fall_silent_cost_one_trial(office):
     parties = [call for pair in connect_on_first_relay(office, MIN_SILENT_CALLS) for call in pair]
-    office.stop(OLD, *parties), office.stop(NEW, *parties), office.wait(12)
+    office.stop(OLD, *parties), office.stop(NEW, *parties), office.wait(11)  # the suspicion lasts until 13 s
     assert (len(office.list_moves()), office.count_warnings("media relay receives no audio")) == (1, 0)
     office.resume(OLD, *parties), office.wait(1)
     assert (is_first_relay_chosen(office), office.count_warnings("media relay receives audio again")) == (True, 1)
@@ -303,13 +423,40 @@ def test_relays_final_timeout_is_reported(office, final_timeouts):
     assert office.count_warnings(warning) == bool(final_timeouts)
 
 
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_audio_check_without_a_move_obeys_the_setting_and_counts_no_move(office, is_automatic):
+    office.moves.settings = office.moves.settings._replace(is_automatic=is_automatic)
+    _, bob = office.connect()
+    office.stop(OLD, bob), office.moves.check_audio(*office.dialogs()), office.wait(7)
+    assert (len(list_offers(bob)), office.world.count("sipherd:media_moves_without_audio")) == (is_automatic, 0)
+
+
+def with_dtmf(sdp, number):
+    head, _, rest = sdp.partition("\r\na=rtpmap")
+    return f"{head} {number}\r\na=rtpmap:{number} telephone-event/8000\r\na=rtpmap{rest}" if number else sdp
+
+
+@pytest.mark.parametrize("adopts", [(True, True), (True, False), (False, True), (False, False)])
+def test_each_party_is_sent_dtmf_with_the_payload_type_of_its_last_sdp_after_a_move(office, adopts):
+    def list_types(sdp):
+        return re.findall(r"(\d+) telephone-event", sdp)
+
+    def edit(phone, own_type, does_adopt, sdp):
+        return with_dtmf(sdp, next(iter(list_types(phone.call.remote) * does_adopt), own_type))
+
+    phones = office.phone("alice", "rtp"), office.phone("bob", "rtp")
+    for phone, own_type, does_adopt in zip(phones, (101, 96), adopts, strict=True):
+        phone.edit_sdp = partial(edit, phone, own_type, does_adopt)
+    calls = phones[0].dial("bob"), phones[1].call
+    for _ in range(2):
+        office.start_move("restart"), office.wait(1)
+        assert [list_types(call.remote) for call in calls] == [list_types(call.local) for call in calls[::-1]]
+    office.assert_connected(*calls)
+
+
 @pytest.mark.parametrize("codecs", [(), ("PCMU",)], ids=["passed through", "transcoded"])
 @pytest.mark.parametrize(("offered", "answered", "expected"), [(101, 101, 101), (101, 96, 96), (101, 0, 0), (0, 96, 0)])
 def test_answer_keeps_its_own_payload_type_for_dtmf(office, codecs, offered, answered, expected):
-    def with_dtmf(sdp, number):
-        head, _, rest = sdp.partition("\r\na=rtpmap")
-        return f"{head} {number}\r\na=rtpmap:{number} telephone-event/8000\r\na=rtpmap{rest}" if number else sdp
-
     alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
     office.anchor_options, bob.codecs = {"codecs": codecs}, ["0"] if codecs else ["8"]
     alice.edit_sdp, bob.edit_sdp = (lambda sdp, number=number: with_dtmf(sdp, number) for number in (offered, answered))

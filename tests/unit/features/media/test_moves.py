@@ -572,7 +572,7 @@ def connect_many(office, has_gateway=True):
         call.flags |= FLAG_CALLER_IS_GATEWAY * has_gateway
         return True
 
-    office.moves.settings = office.moves.settings._replace(rate_per_gateway=1)
+    office.moves.turns.rate_per_gateway = 1
     alice, _ = office.phone("alice", "rtp"), office.phone("bob", "rtp")
     for _ in range(8):
         alice.dial("bob")

@@ -359,7 +359,7 @@ def test_relay_commands_contain_no_unneeded_options(tmp_path):
     offer, answer = (
         {name: command[name] for name in command if name not in (b"sdp", b"call-id")} for command in call.relay.commands
     )
-    both = {b"from-tag": b"alice2", b"replace": [b"origin", b"SDP-version"]}
+    both = {b"from-tag": b"alice2", b"replace": [b"origin", b"SDP-version"], b"endpoint-learning": [b"heuristic"]}
     both |= {b"ICE": b"remove", b"SDES": [b"pad"], b"via-branch": call.bob.last("INVITE").branch}
     assert offer == both | {b"command": b"offer", b"address-family": b"IP4"}
     assert answer == both | {
