@@ -363,6 +363,37 @@ def test_call_logic_learns_of_peers_and_leases_only_from_the_dialog_store():
             assert not [each for each in imports(path) if each.startswith("proxy.cluster.lease")], name
 
 
+def test_work_on_calls_has_no_pacer_of_its_own():
+    """The `JobRunner` paces it, and its delays are cancellable timers (rule R38)."""
+    paths = [*ROOT.glob("proxy/features/media_moves/*.py"), ROOT / "workers/udp/due_dialogs.py"]
+    names = "recording/recordings", "uac/resumption", "uac/exchange", "dialog_tracking/takeover_scan"
+    paths += [ROOT / f"proxy/features/{name}.py" for name in names]
+    pacing = re.compile(r"\b(TimerOwner|OneShotCallback|timers\.start|heapq|background_steps|\w*coroutine\.send)\b")
+    assert [(path.name, *found) for path in paths if (found := pacing.findall(path.read_text()))] == []
+    drivers = {module_name(path) for path in ROOT.glob("proxy/**/*.py") if ".send(None)" in path.read_text()}
+    assert drivers == {"proxy.core.call_jobs"}
+
+
+def test_one_function_judges_a_partys_packet_counts():
+    comparison = re.compile(r"\b(?:rtcp_packets|packets|idle_s)\)? [<>]|[<>]=? [\w.]*\bpackets\b")
+    paths = [*ROOT.glob("proxy/features/media_moves/*.py"), ROOT / "proxy/features/media/relay_audio.py"]
+    # A risk compares the count with the range of the SRTP sequence number, which says nothing about audio.
+    assert [path.name for path in paths if comparison.search(path.read_text())] == ["risks.py"]
+
+
+def test_takeover_scans_the_dialog_table_only_in_slices():
+    scan = re.compile(r"\b(?:iter_batches|iter_inactive_records|scan_inactive_records|table\.scan)[(, ]")
+    names = (
+        "dialog_tracking/takeover_scan",
+        "dialog_tracking/takeover",
+        "dialog_tracking/failed_calls",
+        "uac/resumption",
+    )
+    paths = [*(ROOT / f"proxy/features/{name}.py" for name in names), ROOT / "workers/udp/request_recovery.py"]
+    # takeover.py applies the messages that a peer has stored, which must precede any timer.
+    assert [len(scan.findall(path.read_text())) for path in paths] == [2, 1, 0, 0, 0]
+
+
 def test_features_import_each_other_in_one_order():
     packages = {path.parent.name for path in ROOT.glob("proxy/features/*/__init__.py")}
     assert packages == set(FEATURES), "add a new feature to FEATURES, after those that it imports"

@@ -15,7 +15,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.blf.notify import NotifySender
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
-from proxy.features.media_moves.scheduler import encode_check_request
+from proxy.features.media_moves.mover import encode_check_request
 from proxy.features.pickup.call_pickup import add_pickup_branch
 from proxy.features.recording.recordings import enable_recording
 from proxy.features.uac.credentials import PartyCredentials

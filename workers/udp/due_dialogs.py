@@ -1,7 +1,7 @@
-"""Schedules a worker's work on the dialogs whose timers have expired.
+"""A worker's jobs for the dialogs whose timers have expired.
 
-A sweep reports the pings and ended calls of a whole second at once. They are spread over the next second, in slices
-between which the worker reads its sockets, so that a new call never waits for all of them.
+A sweep reports the pings and ended calls of a whole second at once. They are spread over the next second, so that a new
+call never waits for all of them.
 """
 
 from __future__ import annotations
@@ -11,83 +11,96 @@ from collections.abc import Callable
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
-from proxy.transaction.timers import TimerOwner
+from proxy.core.call_jobs import CallJob, Priority
 from workers.runtime.internal_messages import decode_keys
 
 if TYPE_CHECKING:
+    from proxy.core.proxy_core import ProxyCore
     from proxy.shm.table import SharedHashTable
-    from workers.udp.event_loop import WorkerEventLoop
 
 _BURST_INTERVAL_S: Final = 0.05
 _BURSTS_PER_SWEEP: Final = 16  # the last one must precede the next sweep
 _MIN_DIALOGS_PER_BURST: Final = 32  # smaller bursts would cost more wake-ups than they save delay
-_MIN_DIALOGS_PER_SLICE: Final = 16
-_MAX_DIALOGS_PER_SLICE: Final = 256
+_DIALOGS_PER_STEP: Final = 16
 
 
-class DueDialogs(TimerOwner):
-    """The keys of the dialogs that wait for `handler`.
+class UrgentDialogs(CallJob):
+    """The keys of the dialogs that wait for `handler`, which gets them as soon as possible.
 
-    Each is queued once, so the table's capacity limits the queues. The next sweep repeats any that a crash has lost.
+    Each is queued once, so the table's capacity limits the queue. The next sweep repeats any that a crash has lost.
     """
 
-    def __init__(self, loop: WorkerEventLoop, table: SharedHashTable, handler: Callable[[bytes], None]) -> None:
-        self._loop, self._table, self._handler = loop, table, handler
-        self._urgent: OrderedDict[bytes, None] = OrderedDict()
-        self._routine: OrderedDict[bytes, None] = OrderedDict()
-        self._released_count = 0  # of the routine dialogs, which may be handled now
-        self._remaining_bursts = 0
-        self._has_timer = False
-        self._next_burst_at = 0.0
-        self._slice_size = _MIN_DIALOGS_PER_SLICE
+    def __init__(self, core: ProxyCore, table: SharedHashTable, handler: Callable[[bytes], None]) -> None:
+        super().__init__(core.worker)
+        self._core = core
+        self._table = table
+        self._handler = handler
+        self._keys: OrderedDict[bytes, None] = OrderedDict()
 
-    def add_urgent(self, key: bytes) -> None:
-        """Queue a dialog before all routine work."""
-        self._urgent[key] = None
-        self._loop.background_steps[self] = self._run_slice
+    def add(self, key: bytes) -> None:
+        """Queue a dialog."""
+        self._keys[key] = None
+        if not self.is_running:
+            self.start()
 
-    def add_routine(self, encoded_keys: bytes) -> None:
-        """Queue dialogs that may wait for up to a second."""
-        for key in decode_keys(encoded_keys):
-            self._routine[key] = None
-        self._remaining_bursts = _BURSTS_PER_SWEEP
-        now = self._loop.worker.now
-        if not self._has_timer and now >= self._next_burst_at:
-            self._release_burst(now)
-        elif not self._has_timer:  # a sweep reports in many small messages
-            self._start_timer(now)
+    def priority(self) -> Priority:
+        """Return the highest priority."""
+        return Priority.IMMEDIATE
 
-    def on_timer(self, timer: int, now: float) -> None:
-        """Release the next burst. The slices grow while a busy worker does not finish its bursts in time."""
-        size = 2 * self._slice_size if self._released_count else self._slice_size // 2
-        self._slice_size = min(max(size, _MIN_DIALOGS_PER_SLICE), _MAX_DIALOGS_PER_SLICE)
-        self._release_burst(now)
+    async def run(self) -> None:
+        """Empty the queue."""
+        await self._handle_dialogs(len(self._keys))
+        while self._keys:
+            await self.sleep(0)
+            await self._handle_dialogs(len(self._keys))
 
-    def _release_burst(self, now: float) -> None:
-        waiting_count = len(self._routine) - self._released_count
-        share = max(ceil(waiting_count / max(self._remaining_bursts, 1)), _MIN_DIALOGS_PER_BURST)
-        self._released_count += min(share, waiting_count)
-        self._remaining_bursts -= 1
-        self._has_timer, self._next_burst_at = False, now + _BURST_INTERVAL_S
-        if share <= waiting_count:
-            self._start_timer(now)
-        self._loop.background_steps[self] = self._run_slice
+    async def _handle_dialogs(self, count: int) -> None:
+        for start in range(0, count, _DIALOGS_PER_STEP):
+            if start:
+                await self.sleep(0)
+            self._handle_step([self._keys.popitem(False)[0] for _ in range(min(_DIALOGS_PER_STEP, count - start))])
 
-    def _start_timer(self, now: float) -> None:
-        self._has_timer = True
-        self._loop.transaction_layer.timers.start(now, _BURST_INTERVAL_S, self, 0)
-
-    def _run_slice(self) -> bool:
-        keys: list[bytes] = []
-        while self._urgent and len(keys) < self._slice_size:
-            keys.append(self._urgent.popitem(False)[0])
-        while self._released_count and len(keys) < self._slice_size:
-            keys.append(self._routine.popitem(False)[0])
-            self._released_count -= 1
+    def _handle_step(self, keys: list[bytes]) -> None:
         self._table.prefetch(keys)
         for key in keys:
             try:
                 self._handler(key)
             except Exception as error:  # noqa: BLE001 - one call must not delay the others
-                self._loop.proxy_core.log_internal_error(error)
-        return bool(self._urgent or self._released_count)
+                self._core.log_internal_error(error)
+
+
+class RoutineDialogs(UrgentDialogs):
+    """The dialogs that may wait for up to a second, which `handler` gets in bursts."""
+
+    _remaining_bursts = 0
+    _idle_from = 0.0
+
+    def add_encoded(self, encoded_keys: bytes) -> None:
+        """Queue the dialogs of one of a sweep's messages. A few are handled at once, which costs less than the job."""
+        keys = decode_keys(encoded_keys)
+        is_first_message = self.worker.now >= self._idle_from
+        self._idle_from = self.worker.now + _BURST_INTERVAL_S
+        if is_first_message and len(keys) <= _DIALOGS_PER_STEP and not self._keys:
+            self._handle_step(keys)
+            return
+        for key in keys:
+            self._keys[key] = None
+        self._remaining_bursts = _BURSTS_PER_SWEEP
+        if not self.is_running:
+            self.start()
+
+    def priority(self) -> Priority:
+        """Return a priority that moves cannot starve."""
+        return Priority.LOCAL
+
+    async def run(self) -> None:
+        """Empty the queue in equal bursts. A busy worker does not pause between them."""
+        next_burst_at = self.worker.now
+        while self._keys:
+            share = max(ceil(len(self._keys) / max(self._remaining_bursts, 1)), _MIN_DIALOGS_PER_BURST)
+            self._remaining_bursts -= 1
+            is_full = share <= len(self._keys)
+            await self._handle_dialogs(min(share, len(self._keys)))
+            next_burst_at += _BURST_INTERVAL_S
+            if is_full or self._keys:  # a sweep reports in many small messages
+                await self.sleep(next_burst_at - self.worker.now)

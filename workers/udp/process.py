@@ -19,6 +19,7 @@ from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORT_NAMES, UDP
+from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.core.proxy_core import ProxyCore
@@ -66,7 +67,7 @@ from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
 from workers.udp.dns_store import LastKnownDnsResults
-from workers.udp.due_dialogs import DueDialogs
+from workers.udp.due_dialogs import RoutineDialogs, UrgentDialogs
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.garbage import CycleCollector, MemoryGuard, run_with_memory_reserve
 from workers.udp.gateways import GatewayConfigUpdater
@@ -461,9 +462,11 @@ class UdpWorker:
         tracker = self.worker_context.dialog_tracker
         if tracker is not None:
             handlers = self.worker_context.internal_message_handlers
-            due = DueDialogs(self.loop, tracker.store.table, handlers[InternalMessage.DIALOG_TIMER_EXPIRED])
-            handlers[InternalMessage.DIALOG_TIMER_EXPIRED] = due.add_urgent
-            handlers[InternalMessage.ROUTINE_DIALOGS_DUE] = due.add_routine
+            runner = self.worker_context.features[JobRunner]
+            runner.call_soon = partial(self.loop.background_steps.__setitem__, runner)
+            arguments = self.loop.proxy_core, tracker.store.table, handlers[InternalMessage.DIALOG_TIMER_EXPIRED]
+            handlers[InternalMessage.DIALOG_TIMER_EXPIRED] = UrgentDialogs(*arguments).add
+            handlers[InternalMessage.ROUTINE_DIALOGS_DUE] = RoutineDialogs(*arguments).add_encoded
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(partial(self.dialog_state_logger.enable_if_debug_level, tracker))
         if (profiles := self.process_context.tables.dialog_profiles) is not None:

@@ -16,20 +16,24 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.optional_fields import ANY_DIALOG_ID_FIELD
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
-from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.features.uac.leg import Legs
+from proxy.transaction.timer_heap import TimerHeap
 
 _RETRANSMISSION_WAIT_MS: Final = 8_000  # the longest interval in an INVITE's first 15 s
 _NOTICE_DELAY_MS: Final = 1_000  # by which the worker may learn of the takeover after such an INVITE
 _MAX_RINGING_S: Final = 200.0
+_ACK_WAIT_S: Final = 0.25
 
 
 class RepeatedInviteWatch(Feature):
     """Handles the answer of each call that has begun just after a takeover."""
 
     def __init__(self, worker: WorkerContext) -> None:
-        self._worker, self._taken_over_ms = worker, worker.wall_ms
-        worker.transaction_layer.timers.start(worker.now, _MAX_RINGING_S, OneShotCallback(self._uninstall), 0)
+        self._worker = worker
+        self._store = worker.features[CallTracker].dialog_tracker.store
+        self._taken_over_ms = worker.wall_ms
+        self._has_peer_failed = self._store.may_lack_peer_changes()
+        worker.features[TimerHeap].call_later(worker.now, _MAX_RINGING_S, self._uninstall)
 
     def _uninstall(self) -> None:
         if self._worker.features.get(RepeatedInviteWatch) is self:
@@ -43,14 +47,15 @@ class RepeatedInviteWatch(Feature):
         if not -_NOTICE_DELAY_MS <= call.created_ms - self._taken_over_ms <= _RETRANSMISSION_WAIT_MS:
             return
         call.update_or_retry(Dialog.put_optional_field, ANY_DIALOG_ID_FIELD, b"1")
-        if is_media_anchored(call):
-            check = OneShotCallback(partial(self._check, call.key))
-            self._worker.transaction_layer.timers.start(self._worker.now, 0.25, check, 0)
+        # After a planned handover, the peer has replicated each call that it has forwarded.
+        if is_media_anchored(call) and (self._has_peer_failed or self._store.may_lack_peer_changes()):
+            check = partial(self._check, call.key)
+            self._worker.features[TimerHeap].call_later(self._worker.now, _ACK_WAIT_S, check)
 
     def _check(self, key: bytes) -> None:
         call, media = self._worker.features[Legs].client.load_owned_dialog(key), self._worker.features.get(MediaAnchor)
         if call is not None and call.is_live and media is not None and not call.media_move:
-            media.check_audio(call)
+            media.mover.check_audio(call)
 
 
 def watch_repeated_invites(worker: WorkerContext) -> None:

@@ -14,10 +14,11 @@ from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
+from proxy.features.dialog_tracking.takeover_scan import RowHandler, TakeoverScan
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
-from proxy.features.uac.resumption import resume_calls_soon
+from proxy.features.uac.resumption import resume_answered_calls
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
@@ -115,7 +116,7 @@ class RequestRecoveryAfterCrash:
         if not (is_planned and has_all_peers and self._is_synced()):
             self._take_over_requests()
         elif MediaAnchor in self.proxy_core.worker.features:  # a command can start a recording under any policy
-            self._resume_answered_calls(FLAG_RECORDED)  # their timers have ended with the previous worker
+            self._scan_dialogs(self._handle_answered_calls(FLAG_RECORDED))  # their jobs end with the previous worker
 
     def _has_busy_predecessor_exited(self) -> bool:
         """Return True if a replaced worker has crashed or been stopped with unfinished requests since the last call."""
@@ -134,30 +135,39 @@ class RequestRecoveryAfterCrash:
         return state is None or all(map(state.is_synced, self.process_context.config.cluster.cluster_ids))
 
     def _take_over_requests(self) -> None:
-        if self.orphaned_call_takeover is not None:
-            self.orphaned_call_takeover.resend_final_responses()
-        self._resume_all()
+        takeover = self.orphaned_call_takeover
+        self._resume_all(*[] if takeover is None else [takeover.resend_final_responses])
 
     def _on_failover(self) -> None:
         watch_repeated_invites(self.proxy_core.worker)
         self._resume_all()
 
-    def _resume_answered_calls(self, flags: int) -> None:
-        resume_calls_soon(self.proxy_core.worker, flags, self._is_call_owned_by_this_worker)
+    def _handle_answered_calls(self, flags: int) -> RowHandler:
+        return partial(resume_answered_calls, self.proxy_core.worker, flags, self._is_call_owned_by_this_worker)
 
-    def _resume_all(self) -> None:
+    def _scan_dialogs(self, *handlers: RowHandler) -> None:
+        worker = self.proxy_core.worker
+        if handlers and worker.dialog_tracker is not None:
+            TakeoverScan(worker, worker.dialog_tracker.store.table, handlers, includes_answered=True).start_now()
+
+    def _resume_all(self, *other_handlers: RowHandler) -> None:
         """Take over a failed node's pending calls and stored requests.
 
         A change between active and backup may have made this node responsible for those requests.
         If this node has just restarted, it first waits until its replicated data is in sync.
+        `other_handlers` share the scan of the dialog table, but never wait.
         """
         may_wait = self.proxy_core.worker.now < self.cluster_sync_deadline
         self.is_waiting_for_cluster_sync = may_wait and not self._is_synced()
         if self.is_waiting_for_cluster_sync:
-            return
-        if self.orphaned_call_takeover is not None:
-            self.orphaned_call_takeover.resume_orphaned_calls()
-            self._resume_answered_calls(FLAG_HAS_BRIDGE_STATE | FLAG_RECORDED)
+            self._scan_dialogs(*other_handlers)
+        elif self.orphaned_call_takeover is None:
+            self._resume_stored_requests()
+        else:
+            handlers = *other_handlers, self._handle_answered_calls(FLAG_HAS_BRIDGE_STATE | FLAG_RECORDED)
+            self.orphaned_call_takeover.resume_orphaned_calls(handlers, self._resume_stored_requests)
+
+    def _resume_stored_requests(self) -> None:
         for row in self.request_store.list_stored_requests() if self.request_store.shared_request_table.count else ():
             if self._is_orphaned(row) and self._is_call_owned_by_this_worker(datagram_call_id_hash(row.raw_message)):
                 try:

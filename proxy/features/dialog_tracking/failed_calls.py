@@ -6,12 +6,11 @@ To a party that has already received them, they are retransmissions (RFC 3261 §
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.reconnecting_phones import LastMessage, caller_user_uri, send_last_message
 from proxy.dialog.header import read_state
-from proxy.dialog.inactive_records import iter_inactive_records
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 from proxy.dialog.view import DialogView
@@ -20,10 +19,11 @@ from proxy.features.dialog_tracking.setup_state import read_stored_failure_respo
 from proxy.sip.address import Address
 
 
-def iter_recent_failures(worker: WorkerContext, store: DialogStore) -> Iterator[DialogView]:
-    """Yield the calls that failed less than timer H ago, and for which this node is responsible."""
+def iter_recent_failures(
+    worker: WorkerContext, store: DialogStore, rows: Iterable[tuple[bytes, bytes]]
+) -> Iterator[DialogView]:
+    """Yield the calls in `rows` that failed less than timer H ago, and for which this node is responsible."""
     oldest_ms = worker.wall_ms - worker.transaction_layer.transaction_timeout_s * 1_000
-    rows = iter_inactive_records(store.table)
     for call in (DialogView(*row) for row in rows if read_state(row[1]) == DialogState.DELETED):
         if call.answered_ms or call.ended_ms < oldest_ms:
             continue

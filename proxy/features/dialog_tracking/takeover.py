@@ -20,7 +20,7 @@ waits for its next message or for the end of the network partition.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -60,6 +60,7 @@ from proxy.features.dialog_tracking.setup_state import (
     load_pending_invite_state,
     take_call_setup_ownership,
 )
+from proxy.features.dialog_tracking.takeover_scan import RowHandler, Rows, TakeoverScan
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
 from proxy.sip.address import Address
@@ -244,8 +245,8 @@ class CallSetupFailover:
         now = self.worker.now
         if now >= self.next_dialog_scan_at:
             self.next_dialog_scan_at = inf
-            self.resend_final_responses(of_peers=True)
-            self._resume_calls(self._keys_of_unanswered_calls())
+            handlers = partial(self.resend_final_responses, of_peers=True), self._resume_unanswered_calls
+            TakeoverScan(self.worker, self.dialog_store.table, handlers).start_now()
         for key, deadline_ms in list(self.ring_deadline_by_adopted_call.items()):
             if deadline_ms <= self.worker.wall_ms:
                 del self.ring_deadline_by_adopted_call[key]
@@ -298,16 +299,22 @@ class CallSetupFailover:
             if self.is_call_id_hash_of_this_worker(hash_call_id(event.call_id)):
                 apply_deferred_message_to_dialog(self.dialog_store, event)
 
-    def resume_orphaned_calls(self) -> None:
-        """Take over this node's unanswered calls that no worker handles."""
+    def resume_orphaned_calls(
+        self, other_handlers: Sequence[RowHandler] = (), on_done: Callable[[], object] | None = None
+    ) -> None:
+        """Take over this node's unanswered calls that no worker handles.
+
+        `other_handlers` get all records of the same scan first, and `on_done` is called after it.
+        """
         if self.dialog_store.rules.replicated:
             self.next_dialog_scan_at = self.worker.now + _DIALOG_SCAN_DELAY_AFTER_FAILOVER_S
-        self._resume_calls(self._keys_of_unanswered_calls())
+        handlers = *other_handlers, self._resume_unanswered_calls
+        TakeoverScan(self.worker, self.dialog_store.table, handlers, bool(other_handlers), on_done).start_now()
 
-    def resend_final_responses(self, of_peers: bool = False) -> None:
+    def resend_final_responses(self, rows: Rows, of_peers: bool = False) -> None:
         """Repeat the last messages of the calls that have just failed on this node, or with `of_peers` on another."""
         node = self.own_node_and_pid[0]
-        for call in iter_recent_failures(self.worker, self.dialog_store):
+        for call in iter_recent_failures(self.worker, self.dialog_store, rows):
             # This node becomes the owner of a peer's call when it releases the media session.
             is_due = {call.node, call.owner_node} != {node} if of_peers else call.owner_node == node
             if is_due and self.is_call_id_hash_of_this_worker(hash_call_id(call.call_id)):
@@ -320,9 +327,8 @@ class CallSetupFailover:
         """
         return self.worker.now < self.peer_resync_deadline
 
-    def _keys_of_unanswered_calls(self) -> list[bytes]:
-        rows = iter_inactive_records(self.dialog_store.table)
-        return [key for key, record in rows if read_state(record) <= STATE_EARLY]
+    def _resume_unanswered_calls(self, rows: Rows) -> None:
+        self._resume_calls([key for key, record in rows if read_state(record) <= STATE_EARLY])
 
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:

@@ -1,49 +1,67 @@
-"""Tells the features of the calls that a worker has taken over, without waiting for those calls' timers."""
+"""Tells the features about the answered calls that a worker has taken over from a crashed worker or another node."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Callable
 from typing import Final
 
+from proxy.core.call_jobs import CallJob, Priority
 from proxy.core.context import WorkerContext
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import has_flag
+from proxy.dialog.header import has_flag, read_state
+from proxy.dialog.optional_fields import PENDING_CANCELS_FIELD, UNFINISHED_REMEDY_FIELD
+from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.pending_cancels import (
     forget_pending_cancels,
     is_answered_with_pending_cancels,
     resend_pending_cancels,
 )
-from proxy.features.uac.dialog_client import OneShotCallback
+from proxy.features.dialog_tracking.takeover_scan import Rows
+from proxy.features.media.move_state import has_unfinished_remedy
 from proxy.features.uac.leg import Legs
 from proxy.sip.scanner import hash_call_id
 
 _REPLICATION_WAIT_S: Final = 0.05  # for the last changes of a node that has handed over
-_DIALOGS_PER_SLICE: Final = 2_000
-_SLICE_INTERVAL_S: Final = 0.01
+_CALLS_PER_STEP: Final = 16
 
 
-def resume_calls_soon(worker: WorkerContext, flags: int, is_own_call_id_hash: Callable[[int], bool]) -> None:
-    """Report each of this worker's live calls that has one of the dialog `flags` to the `CallObserver`s.
+def resume_answered_calls(
+    worker: WorkerContext, flags: int, is_own_call_id_hash: Callable[[int], bool], rows: Rows
+) -> None:
+    """Resume those of this worker's calls in a slice of a `TakeoverScan` that have unfinished work.
 
-    Also cancel the other branches of the calls that have just been answered. The table is scanned in slices,
-    between which the worker routes messages.
+    The `CallObserver`s get the calls with one of the dialog `flags`, or with an unfinished remedy. The other branches
+    of a call that has just been answered are cancelled.
     """
-    legs, timers = worker.features[Legs], worker.transaction_layer.timers
+    keys = [
+        key
+        for key, record in rows
+        if has_flag(record, flags)
+        or read_state(record) <= DialogState.EARLY  # its answer may be among the last changes
+        or is_answered_with_pending_cancels(record)
+        or UNFINISHED_REMEDY_FIELD in record
+    ]
+    if own_keys := [key for key in keys if is_own_call_id_hash(hash_call_id(key.partition(b"\0")[0]))]:
+        _ResumptionJob(worker, flags, own_keys).start(_REPLICATION_WAIT_S)
 
-    def load_own_calls(keys: Iterable[bytes]) -> Iterator[Dialog]:
-        calls = filter(None, map(legs.client.load_owned_dialog, keys))
-        return (call for call in calls if is_own_call_id_hash(hash_call_id(call.call_id)))
 
-    def scan_slice(cursor: int) -> None:
-        rows, cursor = legs.tracker.store.table.scan(cursor, _DIALOGS_PER_SLICE)
-        if cursor:
-            timers.start(worker.now, _SLICE_INTERVAL_S, OneShotCallback(partial(scan_slice, cursor)), 0)
-        for call in load_own_calls(key for key, record in rows if has_flag(record, flags)):
-            for observer in legs.client.observers if call.is_live else ():
-                observer.on_call_taken_over(call)
-        for call in load_own_calls(key for key, record in rows if is_answered_with_pending_cancels(record)):
-            resend_pending_cancels(worker, call)
-            forget_pending_cancels(call)
+class _ResumptionJob(CallJob):
+    def __init__(self, worker: WorkerContext, flags: int, keys: list[bytes]) -> None:
+        super().__init__(worker)
+        self._flags = flags
+        self._keys = keys
 
-    timers.start(worker.now, _REPLICATION_WAIT_S, OneShotCallback(partial(scan_slice, 0)), 0)
+    def priority(self) -> Priority:
+        return Priority.LOCAL
+
+    async def run(self) -> None:
+        client = self.worker.features[Legs].client
+        for number, key in enumerate(self._keys, 1):
+            call = client.load_owned_dialog(key)
+            if call is not None and call.is_live and (call.has_flag(self._flags) or has_unfinished_remedy(call)):
+                for observer in client.observers:
+                    observer.on_call_taken_over(call)
+            if call is not None and call.answered_ms and call.get_optional_field(PENDING_CANCELS_FIELD):
+                resend_pending_cancels(self.worker, call)
+                forget_pending_cancels(call)
+            if number % _CALLS_PER_STEP == 0:
+                await self.sleep(0)

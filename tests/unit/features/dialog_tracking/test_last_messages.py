@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.rules import DialogTrackingSettings
-from proxy.features.uac.resumption import resume_calls_soon
+from proxy.features.dialog_tracking.takeover_scan import TakeoverScan
+from proxy.features.uac.resumption import resume_answered_calls
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.sip.message import parse
@@ -55,7 +58,8 @@ def take_over(node: Node, connections=None):
     node.world.worker.open_connection_tables = connections
     node.takeover.dialog_store.rules = DialogTrackingSettings(node_id=2, default_sharing_tag=b"vip", replicated=True)
     node.takeover.own_node_and_pid = 2, node.takeover.own_node_and_pid[1]
-    resume_calls_soon(node.world.worker, 0, lambda _: True)
+    resume = partial(resume_answered_calls, node.world.worker, 0, lambda _: True)
+    TakeoverScan(node.world.worker, node.takeover.dialog_store.table, [resume], includes_answered=True).start_now()
     return node.set_active(True) + node.advance(1.4) + node.tick()
 
 

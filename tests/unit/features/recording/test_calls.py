@@ -2,7 +2,9 @@
 
 import pytest
 
-from proxy.features.media.anchoring import MediaAnchor, load_media_session
+from proxy.core.async_operations import AsyncOperation
+from proxy.core.call_jobs import CallJob, Priority
+from proxy.features.media.anchoring import load_media_session
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.office import MOVE_REASONS
 from tests.support.workers.child_fixtures import is_readable
@@ -154,15 +156,24 @@ def test_recording_follows_the_media_to_another_relay(office, reason):
     assert summary["seconds_unrecorded"] < 3
 
 
+class SlowMove(CallJob):
+    def priority(self):
+        return Priority.RESTORES_AUDIO
+
+    async def run(self):
+        while True:
+            await self.wait(AsyncOperation(), 0.2)
+            await self.sleep(0)
+
+
 def test_other_calls_get_their_audio_back_first_but_a_pause_does_not_wait(office):
-    calls, media = office.connect(), office.world.worker.features[MediaAnchor]
+    calls, moves = office.connect(), [SlowMove(office.world.worker) for _ in range(60)]
     office.wait(5), office.assert_recorded(*calls)
-    media.has_move_backlog = lambda: True
-    office.start_move("restart"), office.wait(4)
+    office.start_move("restart"), [move.start() for move in moves], office.wait(4)
     assert len(office.recorders[0].invites) == 1
-    media.has_move_backlog = lambda: False
+    [move.cancel() for move in moves], office.run(0.1)
     office.assert_recorded(*calls)
-    media.has_move_backlog = lambda: True
+    [move.start() for move in moves], office.run(0.1)
     office.set_paused(calls[0], True)
     office.assert_unrecorded(*calls)
     (summary,) = office.finish(calls[0])

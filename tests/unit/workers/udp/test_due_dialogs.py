@@ -7,32 +7,25 @@ from types import SimpleNamespace
 
 import pytest
 
-from proxy.transaction.timers import Timers
+from tests.support.workers.job_loop import JobLoop
 from workers.runtime.internal_messages import encode_keys
-from workers.udp.due_dialogs import DueDialogs
+from workers.udp.due_dialogs import RoutineDialogs, UrgentDialogs
 
 
-class Worker:
-    """The part of an event loop that runs timers and background work."""
-
+class Worker(JobLoop):
     def __init__(self) -> None:
-        self.now, self.worker, self.background_steps = 0.0, self, {}
-        self.transaction_layer = SimpleNamespace(timers=Timers())
+        super().__init__()
         self.handled: list[tuple[float, bytes]] = []
-        self.due = DueDialogs(self, SimpleNamespace(prefetch=len), lambda key: self.handled.append((self.now, key)))
+        core, table = SimpleNamespace(worker=self), SimpleNamespace(prefetch=len)
+        self.urgent = UrgentDialogs(core, table, lambda key: self.handled.append((self.now, key)))
+        self.routine = RoutineDialogs(core, table, lambda key: self.handled.append((self.now, key)))
 
     def report(self, count: int, per_message: int = 64) -> list[bytes]:
+        """Report the dialogs up to `count` that have not been handled yet, as a sweep does."""
         keys = [b"%d" % number for number in range(count)]
-        for start in range(0, count, per_message):
-            self.due.add_routine(encode_keys(keys[start : start + per_message]))
+        for start in range(len(self.handled), count, per_message):
+            self.routine.add_encoded(encode_keys(keys[start : start + per_message]))
         return keys
-
-    def run(self, seconds: float, iteration_s: float) -> None:
-        for _ in range(round(seconds / iteration_s)):
-            self.now += iteration_s
-            self.transaction_layer.timers.fire_due(self.now)
-            if (step := self.background_steps.pop(self.due, None)) and step():
-                self.background_steps[self.due] = step
 
 
 @pytest.mark.parametrize("per_message", [4, 32, 64])  # a sweep divides batches of 64 among the workers
@@ -45,7 +38,7 @@ def test_a_sweep_is_handled_once_and_evenly_before_the_next(count, per_message):
     assert [key for _, key in worker.handled] == keys
     assert max(Counter(at for at, _ in worker.handled).values()) <= 16
     assert max(Counter(int(at / 0.05) for at, _ in worker.handled).values()) <= 64 + count // 15
-    assert (worker.background_steps, len(worker.transaction_layer.timers)) == ({}, 0)
+    assert (worker.slices, len(worker.transaction_layer.timers)) == ([], 0)
 
 
 def test_a_few_dialogs_are_not_delayed():
@@ -58,7 +51,7 @@ def test_a_few_dialogs_are_not_delayed():
 def test_urgent_dialog_overtakes_the_routine_work():
     worker = Worker()
     worker.report(5_000)
-    worker.due.add_urgent(b"bye")
+    worker.urgent.add(b"bye")
     worker.run(0.001, 0.001)
     assert worker.handled[0][1] == b"bye"
 
