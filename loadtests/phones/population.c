@@ -1,15 +1,17 @@
 /* A provider's phones and carriers on an ordinary day. Run it only in a private network namespace.
  *
- *   population -t UDP_HOST:PORT -T TLS_HOST:PORT -f PORT -u PHONES -r CPS -s SECONDS -U PREFIX -n PREFIX -a PASSWORD
+ *   population -t UDP_HOST:PORT -T TLS_HOST:PORT -f PORT -u PHONES -r CPS -s SECONDS -U PREFIX -n PREFIX -a PASSWORD [-d]
  *
- * The phones are named by -U and a number. Each is behind its own NAT, and every tenth uses TLS. They first register as
- * fast as the server allows, and then once an hour. All parties use port -f, and respond to every request with 200.
+ * The phones are named by -U and a number. Each is behind its own NAT, and every tenth uses TLS, unless -d is given.
+ * They first register as fast as the server allows, and then once an hour. All parties use port -f, and respond to every
+ * request with 200.
  *
  * Of five calls, two go to a carrier (-n and a number), two come from one, and one is between phones. A call rings for
  * five seconds and lasts three minutes on average. For the first -s seconds, additional, shorter calls fill the server,
  * so that it has its steady number of calls after that time.
  *
- * SIGUSR1 prints the counters as a line of JSON. SIGUSR2 starts the calls.
+ * SIGUSR1 prints the counters as a line of JSON. SIGUSR2 starts the calls. SIGHUP switches to the next UDP port of
+ * the server.
  */
 #include "sip_load.h"
 
@@ -20,7 +22,7 @@
 
 enum { EXPIRES_S = 3600, RING_MS = 5000, TALK_MS = 180000, TALK_SPREAD_MS = 15000, T1_MS = 500, TIMEOUT_MS = 32000 };
 enum { MIN_CRLF_MS = 95000, MAX_CRLF_MS = 120000 }; /* RFC 5626 4.4.1 */
-enum { BOOTING_AT_ONCE = 64, OPERATIONS = 1 << 17 };
+enum { BOOTING_AT_ONCE = 64, OPERATIONS = 1 << 17, PACKETS_AFTER_MOVE = 6 };
 enum { PHONE_STRIDE = 7919 }; /* a prime, so that all phones take turns */
 enum method { REGISTER, INVITE, BYE };
 static const char *METHODS[] = {"REGISTER", "INVITE", "BYE"};
@@ -28,7 +30,7 @@ static const char DOMAIN[] = "example.com";
 static const char ABOUT[] = "User-Agent: population\r\nAllow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY, REFER\r\n";
 
 static struct { const char *prefix, *external_prefix, *password; int phones, port; double rate, ramp_s; } config;
-static struct { long registered, answered, acks, ended, keepalives, pings, resent, failed; } counters;
+static struct { long registered, answered, acks, ended, keepalives, pings, reinvites, resent, failed; } counters;
 static struct histogram invite_delay; /* through the server, from UDP to UDP, since the last report */
 static int booted_phones;
 
@@ -260,10 +262,23 @@ static void on_invite(int party, const char *invite, double arrived_at) {
     respond(party, invite, "200 OK", RING_MS);
 }
 
+/* Accept a move to another relay, and send that enough packets for the server's audio check. */
+static void on_reinvite(int party, const char *invite) {
+    counters.reinvites++;
+    respond(party, invite, "200 OK", 0);
+    for (int i = 1; i <= PACKETS_AFTER_MOVE; i++) send_rtp_after(round_trip_ms(party) + 20 * i, invite);
+}
+
+static int has_to_tag(const char *request) {
+    struct text to = header(request, "To");
+    return to.at && memmem(to.at, (size_t)to.length, ";tag=", 5);
+}
+
 static void on_message(int party, const char *message, double arrived_at) {
     int status = status_of(message);
     if (party >= config.phones) return;
     if (status) on_response(message, status);
+    else if (!strncmp(message, "INVITE ", 7) && has_to_tag(message)) on_reinvite(party, message);
     else if (!strncmp(message, "INVITE ", 7)) on_invite(party, message, arrived_at);
     else if (!strncmp(message, "ACK ", 4)) counters.acks++;
     else respond(party, message, "200 OK", 0);
@@ -302,9 +317,10 @@ static void start_due_operations(void) {
 
 static void report(void) {
     printf("{\"registered\": %ld, \"answered\": %ld, \"acks\": %ld, \"ended\": %ld, \"keepalives\": %ld, \"pongs\": %ld, "
-           "\"pings\": %ld, \"resent\": %ld, \"failed\": %ld, \"p50_ms\": %.3f, \"p99_ms\": %.3f}\n",
+           "\"pings\": %ld, \"reinvites\": %ld, \"resent\": %ld, \"failed\": %ld, "
+           "\"p50_ms\": %.3f, \"p99_ms\": %.3f}\n",
            counters.registered, counters.answered, counters.acks, counters.ended, counters.keepalives, tls_pongs,
-           counters.pings, counters.resent, counters.failed, quantile_ms(&invite_delay, .5),
+           counters.pings, counters.reinvites, counters.resent, counters.failed, quantile_ms(&invite_delay, .5),
            quantile_ms(&invite_delay, .99));
     fflush(stdout);
     memset(&invite_delay, 0, sizeof invite_delay);
@@ -312,7 +328,7 @@ static void report(void) {
 
 static void read_options(int argc, char **argv) {
     int option;
-    while ((option = getopt(argc, argv, "t:T:f:u:r:s:U:n:a:")) > 0) switch (option) {
+    while ((option = getopt(argc, argv, "t:T:f:u:r:s:U:n:a:d")) > 0) switch (option) {
         case 't': udp_server = parse_server(optarg); break;
         case 'T': tls_server = parse_server(optarg); break;
         case 'f': config.port = atoi(optarg); break;
@@ -322,6 +338,7 @@ static void read_options(int argc, char **argv) {
         case 'U': config.prefix = optarg; break;
         case 'n': config.external_prefix = optarg; break;
         case 'a': config.password = optarg; break;
+        case 'd': is_udp_only = 1; break;
         default: exit(2);
     }
     if (!config.prefix || !config.external_prefix || !config.password || config.phones < 1 || config.ramp_s <= 0)
@@ -333,6 +350,7 @@ int main(int argc, char **argv) {
     sigemptyset(&commands);
     sigaddset(&commands, SIGUSR1);
     sigaddset(&commands, SIGUSR2);
+    sigaddset(&commands, SIGHUP);
     sigprocmask(SIG_BLOCK, &commands, NULL);
     read_options(argc, argv);
     open_network(config.phones, config.port);
@@ -341,6 +359,7 @@ int main(int argc, char **argv) {
     for (int is_day = 0;;) {
         int command = sigtimedwait(&commands, NULL, &(struct timespec){0, 900000});
         if (command == SIGUSR1) report();
+        if (command == SIGHUP) udp_server.sin_port = htons((uint16_t)(ntohs(udp_server.sin_port) + 1));
         is_day |= command == SIGUSR2;
         poll_network();
         boot_phones();

@@ -55,7 +55,9 @@ static int party_at(struct in_addr address) {
     return ip < FIRST_PHONE_ADDRESS ? CARRIER_ADDRESS + CARRIER - ip : ip - FIRST_PHONE_ADDRESS;
 }
 
-static int uses_tls(int party) { return party >= 0 && party % TLS_EVERY == 0; }
+static int is_udp_only;
+
+static int uses_tls(int party) { return !is_udp_only && party >= 0 && party % TLS_EVERY == 0; }
 
 static void open_network(int phones, int port) {
     tls_init(phones, &tls_server);

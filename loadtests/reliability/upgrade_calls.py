@@ -114,7 +114,7 @@ _CALL_TYPES = {
 }
 
 
-def _upgrade(server: UpgradableServer) -> bool:
+def upgrade_and_kill_old_workers(server: UpgradableServer) -> bool:
     """Upgrade the server and kill its old workers, so that calls can continue only from the state
     in the shared tables. Return True on success.
     """
@@ -152,7 +152,7 @@ def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> 
             for kind, start in _CALL_TYPES.items()
             for number in range(args.calls)
         }
-        is_upgraded = _upgrade(server)
+        is_upgraded = upgrade_and_kill_old_workers(server)
         for name, finish in calls.items():
             try:
                 finish()

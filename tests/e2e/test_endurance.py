@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from tests.support.servers.load_runs import run
@@ -65,6 +67,12 @@ def test_upgrade_under_load():
 def test_upgrade_keeps_hidden_b2bua_transferred_and_parked_calls():
     report = run("reliability.upgrade_calls", "--calls", 1)
     assert (report["calls"], report["lost"]) == (4, {})
+
+
+@pytest.mark.skipif(not shutil.which("rtpengine"), reason="needs rtpengine")
+def test_upgrade_keeps_calls_that_are_being_moved():
+    report = run("reliability.upgrade_moves")
+    assert (report["calls"], report["moving_after_upgrade"], report["cdrs_with_move"]) == (5, 5, 5)
 
 
 def test_registration_avalanche_of_2000_phones():

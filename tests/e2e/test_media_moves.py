@@ -89,3 +89,23 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
             "without a media relay"
             in server.run_command("ctl", "-c", str(server.config_path), "history", "alice").stdout
         )
+
+
+def test_party_of_a_lost_session_does_not_take_over_the_call_that_has_its_port(tmp_path):
+    (tmp_path / "policy.py").write_text(POLICY.replace('codecs=("PCMA",)', ""))
+    with ExitStack() as stack:
+        relay = stack.enter_context(Rtpengine(tmp_path))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(relay)))
+        alice, bob = (stack.enter_context(Phone(user, (server.host, server.port))) for user in ("alice", "bob"))
+        caller, callee, stray = endpoints = [RtpEndpoint(mark) for mark in (b"a", b"b", b"x")]
+        for rtp in endpoints:
+            stack.callback(rtp.sock.close)
+        bob.register()
+        alice.send(invite := alice.build_invite("bob", body=caller.sdp))
+        accept_offer(bob, callee, 0)
+        caller.set_remote_from_sdp(alice.acknowledge(invite))
+        stray.to = caller.to
+        caller.send_rtp()
+        wait_until(stray.send_rtp, 4.5, 0.05)  # by default, the last sender of the first three seconds wins
+        assert wait_until(lambda: callee.send_rtp() or caller.next_type() == 0, 20, 0)
+        assert stray.next_type() < 0

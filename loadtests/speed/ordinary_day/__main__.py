@@ -13,33 +13,25 @@ or if a server has not done all its work.
 from __future__ import annotations
 
 import argparse
-import os
-import resource
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 from loadtests.comparison.regression import regression_limit
 from loadtests.comparison.report import format_table, format_with_range
-from loadtests.comparison.rounds import LoadFailed
-from loadtests.machine.isolation import enter_private_network
-from loadtests.machine.namespaces import NamespacesNotPermitted
-from loadtests.machine.processes import process_tree_pids
-from loadtests.nodes.servers import PROJECT_ROOT, wait_until
+from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed.ordinary_day.measurement import summarize, take_sample
 from loadtests.speed.ordinary_day.pairs import PairProvider
-from loadtests.speed.ordinary_day.population import PING_INTERVAL_S, RING_S, Traffic
+from loadtests.speed.ordinary_day.population import Traffic
 from loadtests.speed.ordinary_day.providers import KamailioProvider, Provider, SipherdProvider
+from loadtests.speed.ordinary_day.steady_state import isolate_network, reach_steady_state
 
 _GOAL: Final = 0.8
 _PHONES_PER_CPS: Final = 2_000
-_SETTLING_S: Final = RING_S + PING_INTERVAL_S + 5  # until the ramp's calls are pinged and their transactions freed
-_PREPARATION_TIMEOUT_S: Final = 600
 
 
 def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provider]:
@@ -55,49 +47,12 @@ def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provide
     return providers
 
 
-def _wait_for_all_phones(providers: Sequence[Provider], state: str, count: Callable[[Provider], float]) -> None:
-    for provider in providers:
-        if not wait_until(lambda each=provider: count(each) >= each.traffic.phones, _PREPARATION_TIMEOUT_S, 2):
-            raise LoadFailed(f"{provider.title}: {count(provider)} phones are {state}\n{provider.server.log[-2_000:]}")
-    print(f"{time.strftime('%X')} all phones are {state}", file=sys.stderr)
-
-
-def _confine_to_one_core(providers: Sequence[Provider]) -> None:
-    """Run the servers on the first core, and their phones, databases and relays on the others."""
-    first_core, *other_cores = sorted(os.sched_getaffinity(0))
-    servers = {pid for provider in providers for pid in provider.list_pids()}
-    for pid in {*process_tree_pids(os.getpid()), *servers}:
-        for thread in Path(f"/proc/{pid}/task").glob("*"):
-            with suppress(ProcessLookupError):
-                os.sched_setaffinity(int(thread.name), [first_core] if pid in servers else other_cores)
-
-
-def _reach_steady_state(providers: Sequence[Provider], is_one_core: bool, cleanup: ExitStack) -> None:
-    for provider in providers:
-        provider.start(cleanup)
-    for provider in reversed(providers):  # Kamailio first, because it takes longest to store the bindings
-        provider.start_phones(cleanup)
-        _wait_for_all_phones([provider], "registered", lambda each: each.population.report()["registered"])
-    _wait_for_all_phones(
-        providers, "in the database", lambda x: x.count_location_rows() - x.binding_count + x.traffic.phones
-    )
-    for provider in providers:
-        provider.population.start_calls()
-    time.sleep(providers[0].traffic.ramp_s)
-    if is_one_core:  # not earlier, because the ramp has a multiple of the measured call rate
-        _confine_to_one_core(providers)
-    time.sleep(_SETTLING_S)
-
-
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the day; return the report, and True if all work was done within the regression limit."""
-    if not enter_private_network():
-        raise NamespacesNotPermitted("this test needs permission to create a network namespace")
-    max_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    isolate_network()
     providers = _create_providers(args, directory)
     with ExitStack() as cleanup:
-        _reach_steady_state(providers, args.one_core, cleanup)
+        reach_steady_state(providers, args.one_core, cleanup)
         samples = {provider: [take_sample(provider)] for provider in providers}
         for _ in range(args.windows):
             time.sleep(args.seconds)

@@ -15,7 +15,7 @@ from loadtests.speed.ordinary_day.population import MIN_REFRESH_CSEQ, RING_S
 from loadtests.speed.ordinary_day.providers import Provider
 
 _TOLERANCE: Final = 0.05  # of a count, in addition to its random variation
-_MAX_CDR_DELAY_S: Final = 10
+MAX_CDR_DELAY_S: Final = 10
 _MAX_WRITE_BACK_DELAY_S: Final = 70  # Kamailio's default interval is a minute
 
 
@@ -98,7 +98,7 @@ def _check_traffic(provider: Provider, first: Sample, last: Sample) -> Iterator[
 def _check_records(provider: Provider) -> Iterator[str]:
     """Yield a description of each mismatch between the traffic and the CDRs, location rows and relay sessions."""
     traffic, cdr_count, phones = provider.traffic, provider.server.count_cdrs(), provider.population.report()
-    if not -1 <= (phones["ended"] - cdr_count) / traffic.calls_per_second <= _MAX_CDR_DELAY_S:
+    if not -1 <= (phones["ended"] - cdr_count) / traffic.calls_per_second <= MAX_CDR_DELAY_S:
         yield f"{cdr_count} CDRs for {phones['ended']} ended calls"
     calls = phones["answered"] - phones["ended"] + RING_S * traffic.calls_per_second
     yield from _check_count("relay sessions", sum(relay.count_sessions() for relay in provider.relays), calls)

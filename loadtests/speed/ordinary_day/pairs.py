@@ -49,30 +49,37 @@ class PairProvider(SipherdProvider):
         self._number, self._count, self._key_file = number, count, directory.parent / "cluster.key"
         self.sip_port, self.binding_count = _sip_port(number), count * traffic.phones
         self.user_prefix += str(number)
+        self.can_fail_over = False  # True: the standby advertises the active node's UDP port
         self._health_pids: list[int] = []
 
     def _start_servers(self, cleanup: ExitStack) -> None:
         super()._start_servers(cleanup)
-        wait_for(lambda: self.server.ctl("cluster_status")["Failover"]["leases"][0]["is_held"])  # type: ignore[attr-defined]
+        wait_for(lambda: self.holds_lease(self.server))
         self.database.prepare_empty_database(_STANDBY_DATABASE)
         self._insert_subscribers(_STANDBY_DATABASE)
-        self._standby = self._configure_standby()
-        cleanup.callback(self._standby.kill_all_processes)
-        self._standby.spawn()
-        wait_for(lambda: " running udp=" in self._standby.log, 60)
+        self.standby = self._configure_standby()
+        cleanup.callback(self.standby.kill_all_processes)
+        self.standby.spawn()
+        wait_for(lambda: " running udp=" in self.standby.log, 60)
         # No virtual IP would follow it if it took over from a peer that is short of CPU time.
-        self._standby.ctl("cluster_maintenance", status=1)
-        for directory in (self.directory, self._standby.directory):
+        self.standby.ctl("cluster_maintenance", status=1)
+        for directory in (self.directory, self.standby.directory):
             command = [sys.executable, "-m", "workers", "health", "--watch", "-c", directory / "sipherd.toml"]
             reporter = cleanup.enter_context(subprocess.Popen(command, cwd=PROJECT_ROOT, stdout=subprocess.DEVNULL))
             cleanup.callback(reporter.kill)
             self._health_pids.append(reporter.pid)
 
+    @staticmethod
+    def holds_lease(node: Server) -> bool:
+        """Return True if a node of the pair serves the virtual IP."""
+        assert isinstance(node, Sipherd)
+        return bool(node.ctl("cluster_status")["Failover"]["leases"][0]["is_held"])
+
     def list_pids(self) -> list[int]:
         return [*super().list_pids(), self._health_pids[0]]
 
     def list_standby_pids(self) -> list[int]:
-        return [*process_tree_pids(self._standby.pid), self._health_pids[1]]
+        return [*process_tree_pids(self.standby.pid), self._health_pids[1]]
 
     def _configure_server(self, tcp_port: int) -> Server:
         server, nodes = super()._configure_server(tcp_port), _list_nodes(self._number)
@@ -94,13 +101,14 @@ class PairProvider(SipherdProvider):
         directory, nodes = self.directory / "standby", _list_nodes(self._number)
         directory.mkdir()
         standby, text = Sipherd(directory), (self.directory / "sipherd.toml").read_text()
+        advertised = f"=127.0.0.1:{self.sip_port}" if self.can_fail_over else ""
         for name in ("routing.py", "server.crt", "server.key"):
             shutil.copy(self.directory / name, directory)
         for pattern, replacement in {
             rf"^\[node\]\nid = {nodes[0]}": f"[node]\nid = {nodes[1]}",
             "^runtime_dir = .*": f'runtime_dir = "{standby.runtime_dir}"',
             r'^(urls = .*/)\w+"\]': rf'\1{_STANDBY_DATABASE}"]',
-            "^udp = .*": f'udp = ["127.0.0.1:{self.sip_port + 1}"]',
+            "^udp = .*": f'udp = ["127.0.0.1:{self.sip_port + 1}{advertised}"]',
             "^tls = .*": f'tls = ["127.0.0.1:{self.sip_port + 2}"]',
         }.items():
             text = settings.replace_once(text, pattern, replacement)

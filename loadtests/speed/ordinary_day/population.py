@@ -30,6 +30,7 @@ class Traffic:
     phones: int
     calls_per_second: float
     ramp_s: float
+    has_tls: bool = True  # False: all phones use UDP
 
     @property
     def concurrent_calls(self) -> int:
@@ -39,11 +40,12 @@ class Traffic:
     @property
     def expected_rates(self) -> dict[str, float]:
         """By how much each of the generator's counters grows per second in the steady state."""
+        tls_share = _TLS_SHARE if self.has_tls else 0.0
         return {
             "registered": self.phones / _EXPIRES_S,
             **dict.fromkeys(("answered", "acks", "ended"), self.calls_per_second),
-            "keepalives": self.phones * (1 - _TLS_SHARE) / PING_INTERVAL_S,
-            "pongs": self.phones * _TLS_SHARE / _CRLF_INTERVAL_S,
+            "keepalives": self.phones * (1 - tls_share) / PING_INTERVAL_S,
+            "pongs": self.phones * tls_share / _CRLF_INTERVAL_S,
             # On average, a call ends half an interval after its last ping.
             "pings": 2 * self.calls_per_second * (_TALK_S / PING_INTERVAL_S - 0.5),
         }
@@ -58,6 +60,7 @@ class Population:
             *("-t", f"{server.host}:{server.port}", "-T", f"{server.host}:{server.tcp_port + 1}", "-f", port),
             *("-u", traffic.phones, "-r", traffic.calls_per_second, "-s", traffic.ramp_s),
             *("-U", user_prefix, "-n", E164_PREFIX, "-a", PASSWORD),
+            *(() if traffic.has_tls else ("-d",)),
         )
         command = [compile_load_generator("population"), *options]
         self._process = subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE)
@@ -66,6 +69,10 @@ class Population:
     def start_calls(self) -> None:
         """Start the calls and the hourly registrations."""
         self._process.send_signal(signal.SIGUSR2)
+
+    def switch_to_standby(self) -> None:
+        """Send all further datagrams to the port after the server's."""
+        self._process.send_signal(signal.SIGHUP)
 
     def report(self) -> dict[str, float]:
         """Return the counters since the start, and the delay of INVITEs since the previous report."""

@@ -51,10 +51,14 @@ class Provider:
             directory / "db", "--innodb-flush-log-at-trx-commit=0", "--innodb-buffer-pool-size=256M"
         )
         self.database_url = f"mysql://load:{PASSWORD}@127.0.0.1:{self.database.port}/{_DATABASE}"
-        self.relays = [
-            Rtpengine(directory, unique_loopback_address(next(_relay_numbers)), options=_RELAY_OPTIONS)
-            for _ in range(ceil(traffic.concurrent_calls / _CALLS_PER_RELAY))
-        ]
+        self.relays: list[Rtpengine] = []
+        for _ in range(ceil(traffic.concurrent_calls / _CALLS_PER_RELAY)):
+            self.add_relay()
+
+    def add_relay(self) -> None:
+        """Add a media relay, before the start."""
+        address = unique_loopback_address(next(_relay_numbers))
+        self.relays.append(Rtpengine(self.directory, address, options=_RELAY_OPTIONS))
 
     def start(self, cleanup: ExitStack) -> None:
         """Start the database, the relays and the servers."""
