@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-import sys
-import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from proxy.core import proxy_core
+from tests.support.code_paths import CODE_PATHS, FAILOVER_PATH, assert_path_is_followed
+from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.workers.child_fixtures import context, lines, log  # noqa: F401 - fixtures
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
@@ -25,8 +25,6 @@ from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).resolve().parents[2]
-CODE_PATHS = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
-STEP = re.compile(r"^- `(.+?)` \(`(.+?)`\): ", re.MULTILINE)
 
 pytestmark = pytest.mark.skipif(
     not proxy_core.__file__.endswith(".py"), reason="compiled functions cannot be followed: --pure"
@@ -61,6 +59,16 @@ def calls(context: ChildProcessContext) -> None:  # noqa: F811
     assert bye.line.startswith("BYE")
 
 
+def anchors_a_call(context: ChildProcessContext) -> None:  # noqa: F811
+    (directory := context.config.node.runtime_dir / "anchored").mkdir()
+    proxy = MediaProxy(directory)
+    alice, bob = proxy.phone("alice", 1), proxy.phone("bob", 2)
+    content_type = "Content-Type: application/sdp"
+    proxy.send(alice, alice.request("INVITE", "sip:bob@example.com", headers=content_type, body=sdp(4_000)))
+    proxy.send(bob, bob.reply(200, "INVITE", headers=content_type, body=sdp(5_000)))
+    assert b"m=audio 15000 " in alice.received[-1].body
+
+
 def reloads(context: ChildProcessContext) -> None:  # noqa: F811
     supervisor = Supervisor()
     supervisor.request_reload(ConfigRevision(NEW, NEW_CODE))
@@ -90,33 +98,16 @@ ALICE = "sip:alice@example.com"
 SCENARIOS: dict[str, Callable[[ChildProcessContext], None]] = {
     "A REGISTER with a password": registers,
     "A call from INVITE to BYE": calls,
+    "An anchored INVITE": anchors_a_call,
     "A reload": reloads,
     "A new gateway row": reads_a_row,
 }
 
 
 def test_every_documented_code_path_has_a_scenario():
-    assert re.findall(r"^### (.+)$", CODE_PATHS, re.MULTILINE) == list(SCENARIOS)
+    assert re.findall(r"^### (.+)$", CODE_PATHS, re.MULTILINE) == [*SCENARIOS, FAILOVER_PATH]
 
 
 @pytest.mark.parametrize("title", SCENARIOS)
 def test_documented_functions_are_called_in_order(title, context):  # noqa: F811
-    steps = STEP.findall(CODE_PATHS.partition(f"### {title}\n")[2].partition("\n### ")[0])
-    assert len(steps) >= 5
-    left = list(steps)
-
-    def follow(frame: Any, event: str, _: Any) -> None:
-        if event == "call" and left:
-            name, file = left[0]
-            code = frame.f_code
-            if code.co_qualname == name and code.co_filename.endswith(f"/{file}"):
-                del left[0]
-
-    threading.setprofile(follow)
-    sys.setprofile(follow)
-    try:
-        SCENARIOS[title](context)
-    finally:
-        sys.setprofile(None)
-        threading.setprofile(None)
-    assert not left, f"{left[0][0]} is not called, or is called too early"
+    assert_path_is_followed(title, partial(SCENARIOS[title], context))

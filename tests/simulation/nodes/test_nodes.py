@@ -130,6 +130,11 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_failover_with_a_move_follows_its_documented_code_path(simulate):
+    result = simulate(module="code_path")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
     result = simulate(*sized(["--faults", "active-private", "active-unplugged"], full=[]), module="lost_cancel")
     assert result.returncode == 0, result.stdout + result.stderr
