@@ -187,6 +187,7 @@ spec:
           livenessProbe:
             httpGet: { path: /live, port: metrics }
             periodSeconds: 10
+            timeoutSeconds: 5
             failureThreshold: 3
           volumeMounts: *mounts
         # The kubelet replaces the link ..data when the ConfigMap changes.
