@@ -83,6 +83,7 @@ class Node(ExitStack):
     @staticmethod
     def _adapt(settings):
         settings = re.sub(r"(?m)^(runtime_dir|urls) =.*", "", settings).replace("/var/lib/sipherd/", "")
+        settings = re.sub(r"(?m)^tcp =.*\n(?=tls =)", "", settings)  # they cannot share the one port
         settings = re.sub(r"(?m)^(udp|tcp|tls|wss?) =.*", r'\1 = ["127.0.0.1:PORT"]', settings)
         settings = re.sub(r"(?m)^script =.*", 'script = "routing.py"', settings)
         settings += "\n[storage]\n" * ("\n[storage]" not in settings) + "\n[workers]\nudp = 1\n"
