@@ -58,7 +58,7 @@ class Connectivity:
     def on_response(self, kind: Reach, sent_at: int) -> None:
         """Record a response to a request that was sent at `sent_at`."""
         self.probes[kind].on_response(sent_at)
-        if kind is Reach.LINK or not self._has_accepted_silence:
+        if kind is Reach.LINK or self.is_lost or not self._has_accepted_silence:
             self.expected = max(self.expected, kind)
 
     def expect_round_trip(self, now: int) -> None:
