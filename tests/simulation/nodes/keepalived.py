@@ -13,6 +13,7 @@ from tests.support.cluster.simulated_node import SimulatedNode
 
 _POLL_INTERVAL_S: Final = 0.05  # of `sipherd health --watch`
 _SETTINGS: Final = dict(re.findall(r"(?m)^ *(garp_\w+) (\d+)", SHIPPED_CONFIG_PATH.read_text()))
+_SENDS_LAST_ADVERT: Final = "higher_prio_send_advert true" in SHIPPED_CONFIG_PATH.read_text()
 _State = Enum("_State", "FAULT BACKUP MASTER")
 
 
@@ -88,6 +89,8 @@ class Keepalived:
         if self._state is _State.BACKUP:
             self._timer_at = now + self._master_down_s(3 if priority else 0)
         elif self._state is _State.MASTER and (priority, number) > (self._priority, self._node.number):
+            if _SENDS_LAST_ADVERT:
+                self._advertise(self._priority)
             self._enter(_State.BACKUP)
         elif self._state is _State.MASTER:
             self._announce("garp_lower_prio_repeat")
