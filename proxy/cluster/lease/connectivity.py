@@ -63,8 +63,8 @@ class Connectivity:
 
     def expect_round_trip(self, now: int) -> None:
         """Start to wait for a round trip, because machines will now be probed that are known to respond."""
+        self.expected = Reach.ROUND_TRIP
         if self.probes[Reach.ROUND_TRIP].pending_count:
-            self.expected = Reach.ROUND_TRIP
             self.probes[Reach.ROUND_TRIP] = ProbeHistory()
             self._started_at = now
             self.reach_since = now
