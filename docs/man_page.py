@@ -40,7 +40,7 @@ The configuration.
 A sample configuration that describes every setting.
 .TP
 .I /opt/sipherd/share/doc/sipherd/
-The manual, as Markdown files."""
+The manual as Markdown files, with its example policies. Begin with README.md."""
 
 
 def render_man_page() -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -217,6 +218,24 @@ def test_document_links_resolve(path):
         assert leads_to.exists(), f"{named(path)}: {link} leads nowhere"
         if anchor:
             assert anchor in anchors(leads_to), f"{named(path)}: no heading for {link}"
+
+
+def test_links_resolve_in_the_installed_manual():
+    directories = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["data-files"]
+    installed = set()
+    for directory, patterns in directories.items():
+        if directory.startswith("share/doc/sipherd"):
+            files = [path for pattern in patterns for path in ROOT.glob(pattern)]
+            assert {path.parent for path in files} == {ROOT / Path(directory).relative_to("share/doc/sipherd")}
+            installed |= {*files, files[0].parent}
+    dead_links = [
+        f"{named(page)}: {link}"
+        for page in sorted(installed)
+        if page.suffix == ".md"
+        for link in LINK.findall(FENCED.sub("", page.read_text()))
+        if not re.match(r"[a-z]+:|#", link) and (page.parent / link.partition("#")[0]).resolve() not in installed
+    ]
+    assert dead_links == []
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=named)
