@@ -128,6 +128,14 @@ def continue_origin_of(previous_sdp: bytes, sdp: bytes) -> bytes:
     return _ORIGIN_LINE_PATTERN.sub(lambda _: following.line(), sdp, count=1)
 
 
+def is_earlier_version(sdp: bytes, latest_sdp: bytes) -> bool:
+    """Return True if `sdp` describes the same session as `latest_sdp`, with a lower version (RFC 3264 §8)."""
+    origin, latest = _parse_origin(sdp), _parse_origin(latest_sdp)
+    if origin is None or latest is None:
+        return False
+    return origin.username_and_session_id == latest.username_and_session_id and origin.version < latest.version
+
+
 def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None:
     """Keep rewriting a party's o= lines even after the transfer state of its call has been removed."""
 

@@ -38,7 +38,7 @@ from proxy.features.media.move_state import (
 )
 from proxy.features.media.relay_location import is_on_peer_loopback, put_media_node
 from proxy.features.media.relays import NgResponse, ignore_response, is_unknown_session
-from proxy.features.media.sdp_origin import continue_origin_of
+from proxy.features.media.sdp_origin import continue_origin_of, is_earlier_version
 from proxy.features.media.session import (
     RELEASED_SESSION,
     MediaSession,
@@ -88,6 +88,8 @@ def rewrite_sdp(
     cached = session.cached_sdp_answer(message, known) or session.cached_sdp_offer(message, known)
     if cached:
         callback(cached)
+    elif session.answerer_tag and _is_overtaken_2xx(current_dialog, session, message, text):
+        callback(SDP_TO_REMOVE)  # its receiver only repeats the ACK
     else:
         rewrite = PendingSdpRewrite(media, current_dialog, message, text, callback, receiver)
         if session.has_branch(receiver.via_branch) and receiver.sender_tag in session.sdp_by_tag:
@@ -96,6 +98,13 @@ def rewrite_sdp(
             rewrite.send_after_failover(session)
         else:
             rewrite.send_sdp_to_relay(session)
+
+
+def _is_overtaken_2xx(dialog: Dialog, session: MediaSession, message: Message, sdp: bytes) -> bool:
+    """Return True for a 2xx that is retransmitted after a later offer has been answered, because its ACK was lost."""
+    if message.method != "INVITE" or message.status < 200 or not session.offerer_tag or not dialog.answered_ms:
+        return False
+    return is_earlier_version(sdp, session.sdp_from(message.to_tag))
 
 
 def _has_hung_up(dialog: Dialog) -> bool:

@@ -71,6 +71,29 @@ def test_retransmitted_2xx_has_same_sdp_from_any_worker(call):
     assert call.relay.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
+@pytest.mark.parametrize("later_offerer", ["alice", "bob"])
+def test_2xx_that_is_retransmitted_after_a_later_exchange_does_not_reach_the_relay(call, later_offerer):
+    def bobs_sdp(version, port):
+        return sdp(port).replace("o=- 1 1", f"o=- 1 {version}")
+
+    call.set_up()
+    call.request(call.alice, "INVITE", sdp(4002))
+    overtaken = call.bob.reply(200, "INVITE", headers=SDP_CONTENT_TYPE, body=bobs_sdp(2, 5002))
+    call.proxy.send(call.bob, overtaken)
+    if later_offerer == "alice":
+        call.request(call.alice, "INVITE", sdp(4004))
+        call.reply(call.bob, 200, "INVITE", bobs_sdp(3, 5004))
+    else:
+        call.request(call.bob, "UPDATE", bobs_sdp(3, 5004))
+        call.reply(call.alice, 200, "UPDATE", sdp(4004))
+    assert len(call.relay.pop_commands()) == 4
+    (forwarded,) = call.proxy.send(call.bob, overtaken)
+    assert (forwarded.message.status, port_in(forwarded.message)) == (200, 0)
+    assert call.relay.pop_commands() == []
+    call.request(call.alice, "INVITE", sdp(4006))
+    assert call.reply(call.bob, 200, "INVITE", bobs_sdp(1, 5006)) == 15006, "an awaited answer may have any version"
+
+
 @pytest.mark.parametrize("status", [300, 488])
 def test_replacement_worker_completes_call_without_seeing_invite(call, status):
     call.send_invite()
