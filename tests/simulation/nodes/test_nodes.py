@@ -180,7 +180,7 @@ def test_the_right_node_holds_the_lease(simulate):
 
 
 def test_some_node_serves_on_ordinary_networks(simulate):
-    former_failures = ("70068", "70300", "80075", "90222", "90235")
+    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185")
     result = simulate("--pairs", f"0-{sized(9, full=499)}", *former_failures, module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 
