@@ -185,6 +185,12 @@ def test_some_node_serves_on_ordinary_networks(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.xfail(reason="the takeover takes 2.6 s instead of at most 2.5 s", strict=True)
+def test_closed_firewall_behind_an_arp_only_router_is_noticed_in_time(simulate):
+    result = simulate("110472", module="availability")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.parametrize(
     ("sabotage", "trials", "violation"),
     [
