@@ -83,10 +83,11 @@ class Connectivity:
             self.reach_since = now
         if now - self.reach_since >= _RELIABLE_AFTER_MS:
             self.expected = max(self.expected, reach)
-        link = self.probes[Reach.LINK]
-        has_lost_link = not reach and link.confirmed_at != NEVER  # even if the wait for round trips has only begun
-        is_silent = has_lost_link or self._is_silent(self.expected or Reach.LINK, now)
-        self.is_lost = bool(self.expected) and is_silent and not self.has_traffic(now)
+        # A lost link counts at once, even if the wait for round trips has only begun.
+        has_lost_link = not reach and self.probes[Reach.LINK].confirmed_at != NEVER
+        self.is_lost = (
+            bool(self.expected) and (has_lost_link or self._is_silent(self.expected, now)) and not self.has_traffic(now)
+        )
         if self.is_lost:
             self.lost_at = now
 

@@ -355,7 +355,7 @@ class CallSetupFailover:
                 self.proxy_core.log_internal_error(error)
 
     def _expire_if_overdue(self, dialog: Dialog) -> None:
-        """Have the sweep end a call that is too old to be resumed, which would hold its channels for minutes."""
+        """Expire a call that is too old to be resumed, because it would hold its channels for minutes."""
         state = load_pending_invite_state(dialog)
         if state is None or state.listener == LISTENER_ID_FOR_OWN_REQUESTS or not self._is_overdue(state):
             return

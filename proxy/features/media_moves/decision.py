@@ -29,7 +29,7 @@ _PENDING_OFFER_WAIT_MS: Final = 2_000  # then the parties decide whether there i
 
 
 class MoveDecision:
-    """What one `MoveJob` remembers between its attempts. None of it is stored."""
+    """The state of one `MoveJob` between its attempts. It exists only in memory."""
 
     def __init__(self, job: MoveJob) -> None:
         self._job = job

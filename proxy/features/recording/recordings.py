@@ -81,7 +81,7 @@ class Recordings(CallObserver):
         self.schedule(decode_step_request(message))
 
     def on_media_changing(self, call: Dialog) -> None:
-        """Have the step taken for a call, and for the one that is bridged to it, by their own workers."""
+        """Schedule the recording step of a call and of its bridged call, each on the worker that owns it."""
         hand_over = self.worker.hand_over_to_call_id_owner
         for each in list_conversation(self.legs.tracker, call) if call.has_bridge_state() else (call,):
             if each.has_flag(FLAG_RECORDED):

@@ -39,7 +39,7 @@ class StreamRequest(NamedTuple):
 
     @property
     def identity(self) -> bytes:
-        """What cannot change without a new subscription.
+        """The properties that cannot change without a new subscription.
 
         That includes the party's key if the recording is encrypted. With a new key, a party may restart its sequence
         numbers, and the recorder would then take its packets for replays.

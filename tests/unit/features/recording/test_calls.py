@@ -119,7 +119,7 @@ def test_attended_transfer_leaves_one_recording(office, unrecorded):
 
 
 @each_mode
-def test_parked_call_is_recorded_with_whoever_fetches_it(office):
+def test_parked_call_is_recorded_with_the_party_that_retrieves_it(office):
     (alice, bob), carol = office.connect(), office.phone("carol", "rtp")
     bob.transfer("701"), office.wait(2)
     carol.dial("701"), office.wait(2)
