@@ -56,7 +56,8 @@ class MediaSettings(SettingsSection):
 
     when_unavailable: Annotated[Literal["reject", "bypass"], RELOADABLE] = "reject"
     """What happens to a new call that no rtpengine accepts: `reject` responds with 500, and
-    `bypass` forwards it with its SDP unchanged, so that the media flows directly.
+    `bypass` forwards it with its SDP unchanged, so that the media flows directly. An emergency call
+    is always forwarded.
     """
 
     move_calls: Annotated[StrictBool, RELOADABLE] = True

@@ -8,6 +8,8 @@ from proxy.gateways.selection cimport GatewaySelector
 from proxy.sip.message cimport Message
 from proxy.sip.sdp cimport extract_sdp
 
+cdef unsigned int FLAG_RECORDED
+
 @cython.final
 cdef class PendingSdpRewrite:
     cdef MediaAnchor media_anchor

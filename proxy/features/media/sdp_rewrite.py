@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import LEG_FLAG_2XX_MISSED
+from proxy.dialog.layout import FLAG_RECORDED, LEG_FLAG_2XX_MISSED
 from proxy.dialog.optional_fields import EARLY_MOVE_FIELD, MEDIA_NODE_FIELD, MEDIA_SESSION_FIELD
 from proxy.dialog.states import DialogState
 from proxy.features.media.anchoring import (
@@ -23,6 +23,7 @@ from proxy.features.media.anchoring import (
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay
+from proxy.features.media.early_answers import EarlyAnswerObserver
 from proxy.features.media.ice_restart import CHROMIUM_CANDIDATE_MARK, with_previous_ice_credentials
 from proxy.features.media.move_state import (
     NODE_FAILOVER,
@@ -445,6 +446,8 @@ class PendingSdpRewrite:
             self.media_anchor.complete_move(self.dialog, "", self.media_anchor.worker.wall_ms)
             if was_moving:
                 self.media_anchor.mover.check_audio(self.dialog)
+        if self.dialog.has_flag(FLAG_RECORDED) and session.answerer_tag and not self.dialog.answered_ms:
+            self.media_anchor.worker.features[EarlyAnswerObserver].on_early_answer(self.dialog)
         return True
 
     def _completes_move(self, session: MediaSession) -> bool:
@@ -457,13 +460,15 @@ class PendingSdpRewrite:
         return bool(session.previous_relay) or move.cause in (SESSION_LOST, NODE_FAILOVER)
 
     def _fail(self) -> None:
-        """Handle an SDP that no media relay has accepted, by calling the callback with None. If
-        bypass is configured, a new call continues without a media relay instead.
+        """Handle an SDP that no media relay has accepted, by calling the callback with None.
+
+        A new call continues without a media relay instead, if bypass is configured or it is an emergency call.
         """
         worker = self.media_anchor.worker
         worker.counters.add(SDPS_FAILED_ON_ALL_MEDIA_RELAYS, 1)
         session = load_media_session(self.dialog)
-        if MediaBypass not in worker.features or session.offerer_tag or session.sdp_by_tag:
+        may_bypass = MediaBypass in worker.features or bool(self.dialog.emergency_mark)
+        if not may_bypass or session.offerer_tag or session.sdp_by_tag:
             self.callback(None)
             return
         if session.relay_name:  # it may have received the offer, and only its response was lost

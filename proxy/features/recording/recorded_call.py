@@ -209,6 +209,8 @@ def _list_senders(*sdps: bytes) -> tuple[bool, ...]:
 
 
 def _find_callee(call: Dialog, preferred_tag: bytes) -> Party | None:
+    if not call.answered_ms:
+        return next((callee for callee in call.callees if preferred_tag and callee.tag == preferred_tag), None)
     callees = [callee for callee in call.callees if callee.is_confirmed]
     tag = (call.bridge and call.bridge.callee_tag) or preferred_tag
     return next((callee for callee in callees if callee.tag == tag), callees[0] if callees else None)

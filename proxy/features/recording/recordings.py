@@ -16,6 +16,7 @@ from proxy.dialog.recording import load_recording
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.media.early_answers import EarlyAnswerObserver
 from proxy.features.recording.messages import STEP_DUE_IPC_TYPE, decode_step_request, encode_step_request
 from proxy.features.recording.recorded_call import list_conversation
 from proxy.features.recording.recorder_requests import accept_answer_in_ack, respond_to_recorder
@@ -54,7 +55,7 @@ class _RecordingJob(CallJob):
         del self._recordings.jobs[self._key]
 
 
-class Recordings(CallObserver):
+class Recordings(CallObserver, EarlyAnswerObserver):
     """The recorded calls of one worker."""
 
     def __init__(self, worker: WorkerContext) -> None:
@@ -89,7 +90,7 @@ class Recordings(CallObserver):
                 if hand_over is None or not hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", message):
                     self.schedule(each.key)
 
-    on_call_taken_over = on_media_moved = on_media_changing
+    on_call_taken_over = on_early_answer = on_media_moved = on_media_changing
 
     def on_bye_status(self, party: Party, status: int) -> None:
         """Pass on a recorder's confirmation of the end of its session."""
@@ -139,4 +140,5 @@ def enable_recording(worker: WorkerContext) -> None:
     """Enable recordings on a worker that has `Legs`."""
     recordings = worker.features[Recordings] = Recordings(worker)
     worker.features[CallObservers].append(recordings)
+    worker.features[EarlyAnswerObserver] = recordings
     worker.internal_message_handlers[STEP_DUE_IPC_TYPE] = recordings.on_step_request

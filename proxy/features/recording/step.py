@@ -80,6 +80,7 @@ class RecordingStep:
         if not recorded.call.is_live:
             return self._finish(recorded.call, recorded.state)
         if not recorded.call.answered_ms:
+            await self._keep_decrypting(recorded)  # a sequence number may wrap during early media
             return _RETRY_MS
         has_failed = self.recorder.give_up_if_failed(recorded.call, recorded.state)
         if not has_failed and self._worker.wall_ms >= self._next_check_ms - CHECK_TOLERANCE_MS:

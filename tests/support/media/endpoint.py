@@ -45,6 +45,10 @@ class Session:
             body = self.answer(offer) if offer else self.offer(repeats_direction=True)
         self.endpoint.send(self.sip.reply(status, method, headers=SDP_TYPE if body else "", body=body))
 
+    def repeat_early_answer(self, tag: str = "") -> None:
+        """Respond 200 with the SDP of the 183."""
+        self.endpoint.send(self.sip.reply(200, "INVITE", SDP_TYPE, tag, body=self.local))
+
     def hold(self, is_holding: bool = True, method: str = "INVITE") -> None:
         self.is_holding = is_holding
         self.request(method, self.offer())

@@ -488,6 +488,17 @@ def test_second_party_that_is_slow_or_busy_leaves_the_audio_working(office, reas
     assert (media["seconds_interrupted"] <= 1.5, len(media.get("moves", ()))) == (True, status == 200)
 
 
+@pytest.mark.parametrize("callee", ["bob", "112"])
+def test_only_an_emergency_call_proceeds_if_no_relay_responds(office, callee):
+    office.expected_warnings = {"media relay is down"}
+    office.unreachable_relays.update(RELAY_NAMES)
+    alice, phone = office.phone("alice", "rtp"), office.phone(callee, "rtp")
+    caller = alice.dial(callee)
+    office.wait(3)
+    assert caller.sip.final_response().status == (200 if callee == "112" else 500)
+    assert [(call.remote, call.local) for call in phone.calls] == [(caller.local, caller.remote)] * (callee == "112")
+
+
 @each_party
 @pytest.mark.parametrize("callee", ["bob", "112"])
 def test_lost_call_that_cannot_move_is_billed_up_to_the_loss(office, party, callee):

@@ -5,15 +5,10 @@ import pytest
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.call_jobs import CallJob, Priority
 from proxy.features.media.anchoring import load_media_session
-from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.office import MOVE_REASONS
 from tests.support.workers.child_fixtures import is_readable
 
 each_mode = pytest.mark.parametrize("office", [{}, {"is_b2bua": True}], indirect=True, ids=["proxy", "b2bua"])
-
-
-def answer_with_early_sdp(call, tag=""):
-    call.endpoint.send(call.sip.reply(200, "INVITE", SDP_TYPE, tag, body=call.local))
 
 
 @each_mode
@@ -65,7 +60,7 @@ def test_fork_with_early_media_records_the_phone_that_answers(office, winner):
     alice, phones = office.phone("alice", "rtp"), [office.phone("bob", "rtp") for _ in range(2)]
     phones[0].call_status = phones[1].call_status = 183
     alice.checker.checks_origin = False  # the relay numbers the early answers of all phones in one sequence
-    alice.dial("bob"), answer_with_early_sdp(phones[winner].call)
+    alice.dial("bob"), phones[winner].call.repeat_early_answer()
     office.assert_recorded(alice.call, phones[winner].call)
     office.assert_audible(alice.call, phones[winner].call)
     office.finish(alice.call)
@@ -75,7 +70,7 @@ def test_answer_with_another_tag_than_the_early_media(office):
     alice, bob = office.phone("alice", "rtp"), office.phone("bob", "rtp")
     bob.call_status = 183
     alice.dial("bob")
-    answer_with_early_sdp(bob.call, "other")
+    bob.call.repeat_early_answer("other")
     office.assert_recorded(alice.call, bob.call)
     office.finish(alice.call)
 

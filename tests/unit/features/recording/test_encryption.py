@@ -90,6 +90,23 @@ def test_parties_can_decrypt_if_the_sequence_number_wraps_before_a_paused_record
     office.finish(alice.call)
 
 
+@pytest.mark.parametrize("phone_count", [1, 2])
+def test_parties_can_decrypt_if_the_sequence_number_wraps_during_early_media(office, phone_count):
+    alice, phones = office.phone("alice", "srtp"), [office.phone("bob", "srtp") for _ in range(phone_count)]
+    for phone in phones:
+        phone.call_status = 183
+    alice.checker.checks_origin = False  # the relay numbers the early answers of all phones in one sequence
+    alice.dial("bob")
+    calls = alice.call, phones[-1].call
+    office.sequence_by_call = dict.fromkeys(calls, 0x10000 - 15)
+    office.wait(2)
+    assert min(map(office.sequence_by_call.get, calls)) > 0x10000
+    assert not office.recorders[0].invites
+    calls[1].repeat_early_answer(), office.wait(1)
+    office.assert_audible(*calls), office.assert_recorded(*calls)
+    office.finish(alice.call)
+
+
 def test_recorder_gets_a_new_key_when_a_party_changes_its_own(office):
     calls = office.connect(("srtp", "rtp"))
     office.wait(1)
