@@ -108,7 +108,9 @@ class Lease:
         if self.state in (State.CANDIDATE, State.CONFIRMING) and self.seen.has_address:
             return LeaseRole.REQUESTING
         has_had_outage = self._is_last_holder and self._cut_off_at >= self._released_at
-        return LeaseRole.RESUMING if has_had_outage else LeaseRole.STANDBY
+        # This node leaves the lease to a better peer, which would in turn leave it to a node that is resuming.
+        is_resuming = has_had_outage and not self.seen.has_better_peer(self._updated_at)
+        return LeaseRole.RESUMING if is_resuming else LeaseRole.STANDBY
 
     # -- Events ------------------------------------------------------------------------------------
 
@@ -239,7 +241,10 @@ class Lease:
         if now < self._yields_until and self._has_successor(now):
             return True
         roles = [self.seen.get_claim(peer).role for peer in self.seen.list_successors(now)]
-        is_peer_resuming = LeaseRole.RESUMING in roles and self._role == LeaseRole.STANDBY
+        # A candidate does not step back for the last holder, because keepalived would start its election again.
+        is_peer_resuming = (
+            LeaseRole.RESUMING in roles and self._role == LeaseRole.STANDBY and self.state is not State.CANDIDATE
+        )
         return now < self._free_since + _PREFERENCE_MS and (is_peer_resuming or self.seen.has_better_peer(now))
 
     def _has_successor(self, now: int) -> bool:

@@ -281,6 +281,22 @@ def older_holder_wins(pair: Pair) -> None:
     pair.expect_no_change(6)
 
 
+def last_holder_returns_without_its_router(pair: Pair) -> None:
+    """It leaves the lease to its better connected peer, which must not leave it to the last holder in turn."""
+    if pair.scenario.has_witness or "TCP" not in pair.scenario.router_probes:
+        return  # the case needs a network in which the router alone gives round trips
+    pair.wait(6)
+    pair.first.reaches_router = False
+    for node in pair.network.nodes:
+        pair.network.set_links(node, 0, 0)
+    pair.wait(2)
+    pair.network.set_links(pair.second, 1, 1)
+    pair.keepalived[pair.first].is_running = False  # or it may win before the nodes have compared their links
+    pair.network.set_links(pair.first, 1, 1)
+    pair.expect(pair.second, 4)
+    pair.expect_no_change(6)
+
+
 def handover(pair: Pair) -> None:
     for holder, successor in ((pair.first, pair.second), (pair.second, pair.first)):
         pair.command(holder, "hand_over")
@@ -417,6 +433,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(power_failure, slow_clusterer, short_pause, last_node_goes_on, all_voters_fail_at_once, last_node_boots),
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
+        last_holder_returns_without_its_router,
         *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late, machine_pauses),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),

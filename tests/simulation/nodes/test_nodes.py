@@ -180,14 +180,8 @@ def test_the_right_node_holds_the_lease(simulate):
 
 
 def test_some_node_serves_on_ordinary_networks(simulate):
-    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185")
+    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472")
     result = simulate("--pairs", f"0-{sized(9, full=499)}", *former_failures, module="availability")
-    assert result.returncode == 0, result.stdout + result.stderr
-
-
-@pytest.mark.xfail(reason="the takeover takes 2.6 s instead of at most 2.5 s", strict=True)
-def test_closed_firewall_behind_an_arp_only_router_is_noticed_in_time(simulate):
-    result = simulate("110472", module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
