@@ -140,13 +140,16 @@ class FailoverReadiness:
         if config is not self._fingerprinted_config or now >= self._next_fingerprint_at:
             self._fingerprinted_config, self._next_fingerprint_at = config, now + _FINGERPRINT_INTERVAL_MS
             fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
-        runs_vrrp = any(tag.address for tag in config.cluster.tags.values()) and keepalived.is_vrrp_running()
+        addresses = [tag.address for tag in config.cluster.tags.values() if tag.address]
+        runs_vrrp = bool(addresses) and keepalived.is_vrrp_running()
         faults = [NodeFault(ProblemKind.IMPAIRED, text) for text in self._find_local_faults()]
         if self._lease_keeper is not None:
             faults += find_lease_faults(self._lease_keeper, now)
         if runs_vrrp and not faults and keepalived.is_marked_as_failed():
             text = "keepalived considers sipherd failed: check `sipherd health` and sipherd-health.service"
             faults.append(NodeFault(ProblemKind.SERVICE, text))
+        for address in keepalived.list_unmanaged_addresses(addresses) if runs_vrrp else ():
+            faults.append(NodeFault(ProblemKind.SERVICE, f"{keepalived.CONFIG_FILE} lacks the virtual IP {address}"))
         uses_relay = bool(config.media.rtpengine or config.media.table)
         for text in find_service_faults(SystemdUnits(), uses_relay, keepalived.TRACK_FILE.exists()):
             faults.append(NodeFault(ProblemKind.SERVICE, text))

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +16,9 @@ TRACK_FILE: Final = Path("/run/sipherd-health")  # see conf/failover/tell-keepal
 _RAW_SOCKET_TABLES: Final = (Path("/proc/net/raw"), Path("/proc/net/raw6"))
 _VRRP_PROTOCOL: Final = ":0070 "  # a raw socket's protocol is listed as its port
 _ELIGIBLE_PRIORITIES: Final = ("20", "10", "0", "-50", "-255")  # the last: healthy, but without a lease
+_COMMENT: Final = re.compile(r"[#!].*")
+_INDIRECTION: Final = re.compile(r"\binclude|[$~]")  # other files, parameters and sequences
+_ADDRESS_LIKE: Final = re.compile(r"[0-9A-Fa-f:.]+")
 
 
 def is_vrrp_running() -> bool:
@@ -28,3 +35,22 @@ def is_marked_as_failed(track_file: Path = TRACK_FILE) -> bool:
         return track_file.read_text(errors="replace").strip() not in _ELIGIBLE_PRIORITIES
     except OSError as error:
         return not isinstance(error, FileNotFoundError)
+
+
+def list_unmanaged_addresses(addresses: Iterable[str], config_file: Path = CONFIG_FILE) -> list[str]:
+    """Return the virtual IPs that keepalived's configuration lacks.
+
+    The result is empty unless that file is readable, tracks sipherd's health, and is complete in itself. It is also
+    empty if the file assigns no address, as where a script moves a cloud's floating IP.
+    """
+    try:
+        text = _COMMENT.sub("", config_file.read_text(errors="replace"))
+    except OSError:
+        return []
+    if str(TRACK_FILE) not in text or "virtual_ipaddress" not in text or _INDIRECTION.search(text):
+        return []
+    configured = set()
+    for word in _ADDRESS_LIKE.findall(text):
+        with suppress(ValueError):
+            configured.add(ip_address(word))
+    return [each for each in addresses if ip_address(each) not in configured]

@@ -7,8 +7,8 @@ from tests.support.workers.systemd_root import SystemdRoot
 from workers.backup.service_files import complete_service_files, find_service_files
 from workers.cluster_setup.first_node import init_cluster
 from workers.settings.file import load_config
-from workers.system.keepalived import is_marked_as_failed
-from workers.system.pair_services import find_service_faults
+from workers.system.keepalived import is_marked_as_failed, list_unmanaged_addresses
+from workers.system.pair_services import find_service_faults, find_shipped_file
 
 SETTINGS = '[listen]\nudp = ["127.0.0.1:5070"]\n[dialog]\nenabled = true\n[media]\nrtpengine = ["127.0.0.1:2223"]\n'
 
@@ -67,3 +67,23 @@ def test_only_a_known_good_priority_is_healthy(tmp_path, text, is_failed):
     file.chmod(0)
     with without_root_privileges():
         assert is_marked_as_failed(file)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_reported"),
+    [
+        ("", "", False),
+        ("\n", "\r\n", False),
+        ("10.0.0.10/24 dev eth0", "10.0.0.10", False),
+        ("10.0.0.10/24", "10.0.0.11/24", True),
+        ("10.0.0.10/24", "10.0.0.100/24", True),
+        ("10.0.0.10/24", "! 10.0.0.10/24", True),
+        ("10.0.0.10/24 dev eth0", "include addresses.conf", False),
+        ("10.0.0.10/24", "$VIP/24", False),
+    ],
+)
+def test_virtual_ip_that_keepalived_would_never_assign_is_reported(tmp_path, old, new, is_reported):
+    file = tmp_path / "keepalived.conf"
+    assert list_unmanaged_addresses(["10.0.0.10"], file) == []
+    file.write_text(find_shipped_file("keepalived.conf").read_text().replace(old, new))
+    assert list_unmanaged_addresses(["10.0.0.10"], file) == ["10.0.0.10"] * is_reported
