@@ -85,9 +85,8 @@ class Connectivity:
             self.expected = max(self.expected, reach)
         # A lost link counts at once, even if the wait for round trips has only begun.
         has_lost_link = not reach and self.probes[Reach.LINK].confirmed_at != NEVER
-        self.is_lost = (
-            bool(self.expected) and (has_lost_link or self._is_silent(self.expected, now)) and not self.has_traffic(now)
-        )
+        lacks_response = reach < self.expected and (has_lost_link or self._is_silent(self.expected, now))
+        self.is_lost = lacks_response and not self.has_traffic(now)
         if self.is_lost:
             self.lost_at = now
 
@@ -121,6 +120,10 @@ class Connectivity:
         """Return True if this node relies on ARP alone, and no SIP message has arrived for several seconds."""
         return self.expected == self.reach == Reach.LINK and now - self._traffic_at >= _NO_TRAFFIC_MS
 
+    def has_traffic_ceased(self, since: int, now: int) -> bool:
+        """Return True if SIP messages have arrived after `since`, but no longer make up for an expected round trip."""
+        return self.expected is Reach.ROUND_TRIP and since < self._traffic_at <= now - _RATE_LIMIT_WAIT_MS
+
     @property
     def needs_more_targets(self) -> bool:
         """True if the latest round has lacked the expected response, and no traffic has made up for it."""
@@ -129,11 +132,12 @@ class Connectivity:
         return bool(self.expected) and self.probes[self.expected].pending_count > 0 and not has_traffic
 
     def is_confirmed_since(self, time: int) -> bool:
-        """Return True if a probe that was sent at or after `time` has had the expected response."""
+        """Return True if a probe that was sent at or after `time` has had the expected response, or a better one."""
         if not self.expected:
             return True
         traffic_at = min(self._traffic_at, self.probes[Reach.LINK].confirmed_at)
-        return max(self.probes[self.expected].confirmed_at, traffic_at) >= time
+        response_at = max(history.confirmed_at for kind, history in self.probes.items() if kind >= self.expected)
+        return max(response_at, traffic_at) >= time
 
     # -- The pace of the probes --------------------------------------------------------------------
 

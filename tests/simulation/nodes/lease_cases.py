@@ -228,13 +228,17 @@ def nothing_responds_but_the_phones(pair: Pair) -> None:
     pair.expect_no_change(11)
 
 
+def _send_requests(pair: Pair, numbers: range) -> None:
+    for number in numbers:
+        pair.first.receive_datagram(to_sockaddr(KEEPALIVE_PHONE), _OPTIONS % (number, number))
+        pair.expect_no_change(0.05)
+
+
 def _leave_holder_alone(pair: Pair) -> None:
     """Stop the standby, and let the holder handle requests for so long that it stops probing the gateways."""
     pair.wait(3)
     pair.second.kill()
-    for number in range(140):
-        pair.first.receive_datagram(to_sockaddr(KEEPALIVE_PHONE), _OPTIONS % (number, number))
-        pair.expect_no_change(0.05)
+    _send_requests(pair, range(140))
     pair.network.send_keepalives()
 
 
@@ -251,6 +255,15 @@ def last_node_has_no_traffic(pair: Pair) -> None:
     """The false alarm: nothing is wrong, but no SIP message arrives."""
     _leave_holder_alone(pair)
     pair.expect_no_change(12)
+
+
+def last_node_has_bursts_of_traffic(pair: Pair) -> None:
+    """Whenever the traffic ends, the gateways must be probed again before their silence counts."""
+    pair.wait(3)
+    pair.second.kill()
+    for count in range(10, 100, 7):
+        _send_requests(pair, range(100 * count, 101 * count))
+        pair.expect_no_change(3)
 
 
 def last_node_loses_its_gateways(pair: Pair) -> None:
@@ -433,7 +446,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(power_failure, slow_clusterer, short_pause, last_node_goes_on, all_voters_fail_at_once, last_node_boots),
         *(last_node_boots_without_its_router, takeover_after_voters_have_failed, takeover_with_stopped_witness),
         *(witness_lost_with_the_peer, witness_restarts_in_a_partition, deaf_standby_reboots),
-        last_holder_returns_without_its_router,
+        *(last_holder_returns_without_its_router, last_node_has_bursts_of_traffic),
         *(nothing_responds_but_the_phones, outage_is_reported, keepalived_starts_late, machine_pauses),
         *(standby_boots_behind_a_firewall, older_holder_wins, handover, handover_to_stopped_keepalived),
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),

@@ -96,6 +96,7 @@ class NetworkWatch:
         self._has_usual_response = True  # to the latest round
         self._others_probed_at = NEVER
         self._is_in_doubt = False
+        self._waiting_since = now  # for the last resort, while in doubt
         # The last time that the last resort was probed without a need, the virtual IPs then, and the result.
         self._rehearsed_at = NEVER
         self._rehearsed_sources: list[IpAddress] = []
@@ -143,8 +144,8 @@ class NetworkWatch:
         connectivity = self.connectivity
         if not self._is_enabled:
             return now + _ROUTE_CHECK_INTERVAL_MS
-        if is_in_doubt and self.has_last_resort and (not self._is_in_doubt or connectivity.has_only_link(now)):
-            connectivity.expect_round_trip(now)
+        if is_in_doubt:
+            self._expect_last_resort(now)
         self._is_in_doubt = is_in_doubt
         is_round_due = now >= connectivity.next_round_at(now)
         if now >= self._next_route_check_at or (is_round_due and self._list_default_routers() != self._default_routers):
@@ -158,6 +159,19 @@ class NetworkWatch:
             log = self._topology.process_context.log
             log.notice("probe responses changed", router=self.router or "none", best=connectivity.expected.name.lower())
         return connectivity.next_round_at(now)
+
+    def _expect_last_resort(self, now: int) -> None:
+        """Start the wait for gateways and neighbours at the moments from which they are probed.
+
+        Those are the start of the doubt, and the end of the traffic that has made their probes unnecessary.
+        """
+        connectivity = self.connectivity
+        if not self._is_in_doubt:
+            self._waiting_since = now
+        is_needed = self.has_last_resort and (not self._is_in_doubt or connectivity.has_only_link(now))
+        if is_needed or connectivity.has_traffic_ceased(self._waiting_since, now):
+            self._waiting_since = now
+            connectivity.expect_round_trip(now)
 
     def _send_round(self, now: int, is_in_doubt: bool, local_addresses: list[IpAddress]) -> None:
         connectivity = self.connectivity
