@@ -28,6 +28,7 @@ from proxy.dialog.states import PING_END_REASONS, DialogEvent, DialogState, EndR
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_client import DialogClient, DialogRequest
+from proxy.features.uac.missed_pings import move_end_to_first_missed_ping
 from proxy.limits.counters import UNCONFIRMED_CALL_ENDS
 
 DIALOG_VARIABLE_FOR_BYE_HEADERS: Final = b"end_headers"  # holds extra headers for operator-requested BYEs
@@ -133,6 +134,8 @@ class ByeSender(DialogClient):
             )
         if is_witness(party) and self._has_ended_unseen(party, status):
             move_end_to_last_seen(party)
+        elif status == STATUS_NO_SUCH_DIALOG and dialog.end_reason in PING_END_REASONS and not dialog.is_live:
+            move_end_to_first_missed_ping(party.other)
         return mark_bye_as_completed(party, now, self.timer_settings, status)
 
     def _uses_address_of_peer(self, party: Party) -> bool:

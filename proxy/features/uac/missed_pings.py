@@ -42,3 +42,14 @@ def has_missed_pings_across_failovers(worker: WorkerContext, party: Party) -> bo
     if not since or worker.wall < since + limit_s:
         return False
     return party.is_in_call and not is_heard_from_since(worker, party, since * 1_000)
+
+
+def move_end_to_first_missed_ping(party: Party) -> None:
+    """Move the end of a call between two phones back to the first ping that one of them has missed, if there is one.
+
+    This is for a call that the other phone no longer has. It has ended at an unknown time, for example by the BYE of a
+    node that was cut off just then.
+    """
+    call, since_ms = party.dialog, read_unreachable_since(party) * 1_000
+    if since_ms and not party.is_gateway() and not party.other.is_gateway():
+        call.ended_ms = party.ended_at_ms = max(min(since_ms, call.ended_ms), call.answered_ms)

@@ -8,6 +8,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.layout import LEG_FLAG_GATEWAY
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
@@ -64,6 +65,20 @@ def test_accepted_bye_confirms_the_end_unless_a_party_was_gone_before(tmp_path, 
     flow.run(steps)
     (record,) = records(flow.world.dialog_table)
     assert (record.ended_ms > 0, build_cdr(record).get("inferred")) == (True, inferred)
+
+
+@pytest.mark.parametrize(("is_gateway", "bye_status", "seconds"), [(False, 481, 30), (False, 200, 93), (True, 481, 93)])
+def test_call_that_neither_phone_has_is_billed_until_the_first_missed_ping(tmp_path, is_gateway, bye_status, seconds):
+    def assign_role(call):
+        callee = call.callees[0]
+        callee.flags = callee.flags & ~LEG_FLAG_GATEWAY | LEG_FLAG_GATEWAY * is_gateway
+        return True
+
+    flow = answered_call(tmp_path, PEERS_IN_SYNC)
+    flow.run(["ack alice"])
+    flow.world.worker.dialog_tracker.get_dialog(records(flow.world.dialog_table)[0].key).update(assign_role)
+    flow.run(["wait 30", "sweep", "wait 30", "sweep", "wait 33", f"reply alice {bye_status} BYE"])
+    assert build_cdr(records(flow.world.dialog_table)[0])["duration"] == pytest.approx(seconds, abs=1)
 
 
 def test_pending_bye_takes_precedence_over_a_missing_ack(tmp_path):
