@@ -36,6 +36,7 @@ class DatagramLink:
     ) -> None:
         self._selector, self._deliver = selector, deliver
         self._server_address = server, PORT_BY_TRANSPORT["udp"]
+        self._response_address = self._server_address
         self._socket = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 4 << 20)  # a carrier has thousands of calls
         self._socket.bind(agent.address)
@@ -43,7 +44,7 @@ class DatagramLink:
 
     def send(self, data: bytes) -> None:
         with suppress(OSError):  # no node has the address
-            self._socket.sendto(data, self._server_address)
+            self._socket.sendto(data, self._response_address if data.startswith(b"SIP/") else self._server_address)
 
     def close(self) -> None:
         self._selector.unregister(self._socket)
@@ -52,7 +53,11 @@ class DatagramLink:
     def _on_ready(self) -> None:
         with suppress(BlockingIOError):
             while self._socket.fileno() >= 0:
-                self._deliver(self._socket.recv(65_535))
+                data, source = self._socket.recvfrom(65_535)
+                if source[1] != self._server_address[1]:  # a node's probe of its connection, with rport (RFC 3581)
+                    self._response_address = source
+                self._deliver(data)
+                self._response_address = self._server_address
 
 
 @cache

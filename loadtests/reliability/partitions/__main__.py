@@ -18,7 +18,8 @@ rack: a node fails together with the router, whose backup needs 3 s. The same, w
     or has spent its ICMP rate limit on other packets.
 
 The same limits apply to the time in which the virtual IP does not respond (`gap_s`). As a control, plain keepalived
-moves a second address between the same machines (`plain_keepalived_gap_s`).
+moves a second address between the same machines, starting on the active node
+(`plain_keepalived_gap_s`).
 
 --cloud-delay makes the virtual IP a cloud's floating IP, whose traffic follows so many seconds after each election.
 Twice that time is added to the allowed silence, because the intervals between retransmissions double.
@@ -136,9 +137,10 @@ def _list_trials(target: str, args: argparse.Namespace) -> list[Trial]:
     return trials if target == "active" else sorted(trials, key=lambda trial: trial.active_node)
 
 
-def _run_trials(pair: faults.PartitionedPair, trials: list[Trial]) -> None:
+def _run_trials(pair: faults.PartitionedPair, control: Control, trials: list[Trial]) -> None:
     for trial in trials:
         pair.make_active(trial.active_node)
+        control.restart(pair.active_node, pair.standby_node)
         time.sleep(_SETTLE_S)
         print(f"{time.monotonic():.3f} {time.strftime('%T', time.gmtime())} {trial}", file=sys.stderr, flush=True)
         moves, trial.started_at = pair.count_address_moves(), time.monotonic()
@@ -237,7 +239,7 @@ def _test_target(
 ) -> tuple[list[LoadTestJsonReport], list[str]]:
     """Run the trials of one target. Return a row for each, and the problems."""
     started_at = time.monotonic()
-    place_calls(network, pair, args.rate, random.Random(args.seed), lambda: _run_trials(pair, trials))
+    place_calls(network, pair, args.rate, random.Random(args.seed), lambda: _run_trials(pair, control, trials))
     verdict = audit_calls(network, pair, _list_excuses(network, trials, args.witness))
     violations, excused = ([x for x in found if not x.call or x.call.began_at >= started_at] for found in verdict[:2])
     network.print_traces(violations + [each for each in excused if each.kind is not Kind.SILENT])
@@ -259,7 +261,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         NamespaceNetwork() as network,
         closing(faults.PartitionedPair(network, directory, args.network, witness_delay_s)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
-        closing(Control(pair.nodes)) as control,
+        closing(Control()) as control,
         closing(UserAgentEventLoop(args.seed, _PACKET_INTERVAL_S, traffic_class=TrafficWithLongCalls)) as agents,
     ):
         agents.run_during(lambda: pair.start(int(_USERS_PER_CALL * args.rate * longest_s)))

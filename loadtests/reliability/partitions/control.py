@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import subprocess
 import threading
@@ -16,6 +17,7 @@ from loadtests.reliability.ledger.traffic import PHONES_IP, VIRTUAL_IP
 
 _CONTROL_IP: Final = "192.0.2.101"
 _INTERVAL_S: Final = 0.1
+_ELECTION_S: Final = 1.5
 _STUN_BINDING_REQUEST: Final = bytes.fromhex("000100002112a442") + bytes(12)
 _ICMP_ECHO_REQUEST: Final = bytes.fromhex("0800f7ff00000000")
 _ICMP_ECHO_REPLY: Final = 0
@@ -76,23 +78,35 @@ class AddressProbe:
 class Control:
     """keepalived without a health check or a lease, on the same nodes. Create it in the phones' namespace."""
 
-    def __init__(self, nodes: list[HighAvailabilityNode]) -> None:
+    def __init__(self) -> None:
         self.service = AddressProbe(socket.socket(type=socket.SOCK_DGRAM), _STUN_BINDING_REQUEST, VIRTUAL_IP)
         icmp = socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)
         self.plain_keepalived = AddressProbe(icmp, _ICMP_ECHO_REQUEST, _CONTROL_IP)
-        self._processes = [_start_keepalived(node) for node in nodes]
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def restart(self, active: HighAvailabilityNode, standby: HighAvailabilityNode) -> None:
+        """Start keepalived afresh, so that its address is on the active node, and the next fault hits both alike."""
+        self._stop_keepalived()
+        for node in (active, standby):
+            self._processes.append(_start_keepalived(node))
+            time.sleep(_ELECTION_S)
 
     def close(self) -> None:
         """Stop the probes and keepalived."""
         self.service.close()
         self.plain_keepalived.close()
-        for process in self._processes:
+        self._stop_keepalived()
+
+    def _stop_keepalived(self) -> None:
+        while self._processes:
+            process = self._processes.pop()
             processes.kill_tree(process.pid)
             process.wait()
 
 
 def _start_keepalived(node: HighAvailabilityNode) -> subprocess.Popen[bytes]:
     directory = node.directory / "control"
+    shutil.rmtree(directory, ignore_errors=True)  # with the PID files of the previous run
     directory.mkdir()
     (directory / "keepalived.conf").write_text(_CONFIG)
     command = [
