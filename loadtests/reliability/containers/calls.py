@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import closing
+from math import inf
 from typing import Final
 
 from loadtests.reliability.ledger import audit
@@ -20,6 +21,7 @@ _SCENARIOS: Final = ["local", "cancelled"]  # the examples have no carriers
 _USER_COUNT: Final = 4_000  # each call has two new ones
 _CALM_S: Final = 10.0  # before and after the work
 _DRAIN_TIMEOUT_S: Final = 220.0
+_RETRANSMISSION_S: Final = 4.0  # T2
 _CDR_ATTEMPTS: Final = 12
 USERS_CSV: Final = "username,domain,password\n" + "".join(
     f"{SUBSCRIBER_PREFIX}{serial:05},{DOMAIN},{PASSWORD}\n" for serial in range(1, _USER_COUNT + 1)
@@ -73,7 +75,11 @@ class CallsDuringWork:
         return any(abs(at - cut) <= MAX_REPLICATION_LAG_S for at, _ in messages for cut in self.power_cut_times)
 
     def _was_cancelled_in_outage(self, call: Call) -> bool:
-        return any(start <= call.cancelled_at <= end for start, end in self.outages)
+        """Return True if no server ran at a call's CANCEL, and its next retransmission has stopped the ringing."""
+        stopped_at = max((leg.final_response_at or inf for leg in call.callees), default=0.0)
+        return any(
+            start <= call.cancelled_at <= end and stopped_at <= end + _RETRANSMISSION_S for start, end in self.outages
+        )
 
     def _audit(self, cdr_lines: str) -> audit.AuditResult:
         cdrs, excuse = [*map(json.loads, cdr_lines.splitlines())], excuse_unreplicated_change(self._was_unreplicated)
