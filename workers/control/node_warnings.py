@@ -9,7 +9,9 @@ import orjson
 
 from proxy.features.gateways.registration import (
     FAILED_REGISTRATION_STATES,
+    STATE_AUTHENTICATING,
     STATE_REGISTER_TIMEOUT,
+    STATE_REGISTERING,
     STATE_WRONG_CREDENTIALS,
 )
 from proxy.features.media.relay_audio import is_suspected_row
@@ -39,17 +41,31 @@ def rejected_reload_warnings(context: ChildProcessContext) -> Iterator[str]:
         yield f"the last reload was rejected: {outcome.refused[0].removesuffix('.')}"
 
 
-def trunk_registration_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:
-    """Yield a warning for each gateway that cannot deliver calls, because the registration with it has failed."""
-    table = context.tables.gateways
-    definitions.reload_if_changed(context.config.gateways)
-    for entry in unique_gateway_entries(definitions.gateway_sets):
-        row = table.find_row(entry.name.encode()) if entry.register else -1
-        if row < 0 or table.is_disabled(row):
-            continue
-        if (state := table.read_u32(row, REGISTRATION_STATE_FIELD)) in FAILED_REGISTRATION_STATES:
+class TrunkRegistrationWatch:
+    """Finds the gateways that cannot deliver calls. A failure counts until a retry has its result."""
+
+    def __init__(self, context: ChildProcessContext, definitions: GatewayDefinitionSource) -> None:
+        self._context = context
+        self._definitions = definitions
+        self._failure_by_gateway: dict[str, int] = {}
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield a warning for each gateway with which the registration has failed."""
+        table, failures = self._context.tables.gateways, {}
+        self._definitions.reload_if_changed(self._context.config.gateways)
+        for entry in unique_gateway_entries(self._definitions.gateway_sets):
+            row = table.find_row(entry.name.encode()) if entry.register else -1
+            if row < 0 or table.is_disabled(row):
+                continue
+            state = table.read_u32(row, REGISTRATION_STATE_FIELD)
+            if state in (STATE_REGISTERING, STATE_AUTHENTICATING):
+                state = self._failure_by_gateway.get(entry.name, state)
+            if state in FAILED_REGISTRATION_STATES:
+                failures[entry.name] = state
+        self._failure_by_gateway = failures
+        for name, state in failures.items():
             remedy = _REMEDY_BY_REGISTRATION_STATE.get(state, 'see "registration at gateway failed" in the log')
-            yield f"the registration with gateway {entry.name} fails, so its incoming calls are lost: {remedy}"
+            yield f"the registration with gateway {name} fails, so its incoming calls are lost: {remedy}"
 
 
 def media_relay_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:

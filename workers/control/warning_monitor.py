@@ -15,11 +15,11 @@ import orjson
 from proxy.errors import ConfigError
 from proxy.limits import counters
 from workers.control.node_warnings import (
+    TrunkRegistrationWatch,
     failover_warnings,
     media_relay_warnings,
     outdated_streams_warnings,
     rejected_reload_warnings,
-    trunk_registration_warnings,
 )
 from workers.runtime.gateways import GatewayDefinitionSource
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
@@ -58,6 +58,7 @@ class WarningMonitor:
         self._reloaded = asyncio.Event()
         self._loaded_files: dict[Path, bytes] = {}
         self._gateways = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
+        self._trunks = TrunkRegistrationWatch(context, self._gateways)
 
     @property
     def warnings(self) -> list[str]:
@@ -93,7 +94,7 @@ class WarningMonitor:
 
     def check(self, now: float) -> None:
         """Update all warnings except those about the policy, at the Unix time `now`."""
-        trunk_warnings = trunk_registration_warnings(self._context, self._gateways)
+        trunk_warnings = self._trunks.find_warnings()
         relay_warnings = media_relay_warnings(self._context, self._gateways)
         self._node_warnings = _collect(
             chain(find_node_warnings(self._context, now), trunk_warnings, relay_warnings, self._changed_file_warnings())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from proxy.features.gateways.registration import STATE_WRONG_CREDENTIALS
+from proxy.features.gateways.registration import STATE_REGISTERED, STATE_REGISTERING, STATE_WRONG_CREDENTIALS
 from proxy.features.media.relay_audio import _SUSPECTED_UNTIL
 from proxy.limits.counters import CURRENT_WARNINGS
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
@@ -52,7 +52,12 @@ def test_lasting_conditions_are_reported_until_resolved_or_ignored(context, tmp_
         return [text.partition(": ")[2] for text in monitor.warnings]
 
     assert current() == []
-    gateways.write_u32(gateways.find_or_allocate_row(b"north", 0), REGISTRATION_STATE_FIELD, STATE_WRONG_CREDENTIALS)
+    row = gateways.find_or_allocate_row(b"north", 0)
+    states = STATE_REGISTERING, STATE_WRONG_CREDENTIALS, STATE_REGISTERING, STATE_REGISTERED, STATE_REGISTERING
+    for state, has_failed in zip(states, (False, True, True, False, False), strict=True):
+        gateways.write_u32(row, REGISTRATION_STATE_FIELD, state)
+        assert current() == ["it rejects username or password"] * has_failed
+    gateways.write_u32(row, REGISTRATION_STATE_FIELD, STATE_WRONG_CREDENTIALS)
     path.write_text(trunk + '[control]\nignored_warnings = ["gateway north"]')
     ReloadOutcome(1, 1, 1, refused=("a typo.",)).write(context.tables.reload_outcome)
     assert current() == ["a typo", "it rejects username or password", "run `sipherd reload`"]
