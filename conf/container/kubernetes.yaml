@@ -22,6 +22,7 @@ data:
     [auth]
     enabled = true
     algorithms = ["MD5"]
+    allow_rfc2069 = true
     [dialog]
     enabled = true
     sharing_tag = "vip"

@@ -218,8 +218,7 @@ def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
     credentials.cnonce = _required_param(param_values, _CNONCE_PARAM_INDEX, "cnonce", _MAX_NONCE_BYTES)
     credentials.nc_as_received = _required_param(param_values, _NC_PARAM_INDEX, "nc", 8)
-    _check_hex(credentials.nc_as_received, 8, "nc")
+    # RFC 7616 asks for eight digits and a count from 1, but some clients omit the zeros or count from 0.
+    _check_hex(credentials.nc_as_received, max(len(credentials.nc_as_received), 1), "nc")
     credentials.nc = int(credentials.nc_as_received, 16)
-    if credentials.nc == 0:
-        raise BadMessage("Credentials with an nc of 0")
     return 0

@@ -158,7 +158,7 @@ class AuthSettings(SettingsSection):
     """
 
     allow_rfc2069: Annotated[StrictBool, RELOADABLE] = False
-    """Accept credentials without qop (RFC 2069), as very old phones send them. Such a nonce is
+    """Accept credentials without qop (RFC 2069), as old phones and some SIP libraries send them. Such a nonce is
     valid for one request.
     """
 

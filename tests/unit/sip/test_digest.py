@@ -185,6 +185,12 @@ def test_every_algorithm_has_its_length(number):
             parse_credentials(value + b', response="' + b"a" * wrong + b'"')
 
 
+@pytest.mark.parametrize(("text", "count"), [(b"1", 1), (b"1a", 26), (b"00000000", 0)])
+def test_nonce_count_may_lack_its_zeros_and_start_at_zero(text, count):
+    credentials = read(GOOD.replace(b"00000001", text))
+    assert (credentials.nc, credentials.nc_as_received) == (count, text)
+
+
 def test_unknown_algorithm_is_parsed_as_zero():
     assert read(GOOD + b", algorithm=SHA-1").algorithm == 0
     assert read(GOOD.replace(b"6629", b"zz29") + b", algorithm=AKAv1-MD5").algorithm == 0
@@ -220,9 +226,8 @@ REJECTED = {
     "CVE-2023-28098": b'Digest username="a",',
     "no comma": GOOD.replace(b'"bob", ', b'"bob" '),
     "two in one line": GOOD + b', Digest username="alice"',
-    "nc short": GOOD.replace(b"00000001", b"1"),
+    "nc empty": GOOD.replace(b"00000001", b'""'),
     "nc long": GOOD.replace(b"00000001", b"000000001"),
-    "nc 0": GOOD.replace(b"00000001", b"00000000"),
     "nc no number": GOOD.replace(b"00000001", b"0000000g"),
     "nc signed": GOOD.replace(b"00000001", b"-0000001"),
     "qop unknown": GOOD.replace(b"qop=auth", b"qop=auth-conf"),
