@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
@@ -109,10 +110,24 @@ class HostDeployment(ProcessDeployment):
             raise ServerFailed(f"the hosts do not serve: {[self.run(node, 'health') for node in self.hosts]}")
 
     def _find_holders(self) -> list[list[int]]:
-        """Return the running nodes that have each place's virtual IP."""
+        """Return the running nodes that have each place's virtual IP. In a split brain, the first gets the traffic."""
         hosts = {node: host for node, host in self.hosts.items() if host.process and host.process.poll() is None}
         addresses = {node: host.run("ip", "-4", "-o", "addr") for node, host in hosts.items()}
-        return [[node for node, text in addresses.items() if f" {ip}/" in text] for ip in self.layout.sip_ips]
+        macs = {node: host.run("ip", "-br", "link", "show", "eth0").split()[2] for node, host in hosts.items()}
+
+        def list_holders(ip: str) -> list[int]:
+            command = self.network.command_in_namespace(PHONES_NAMESPACE, ["ip", "neighbour", "show", ip])
+            arp_entry = subprocess.check_output(command, text=True)
+            holders = (node for node, text in addresses.items() if f" {ip}/" in text)
+            return sorted(holders, key=lambda node: macs[node] not in arp_entry)
+
+        return [*map(list_holders, self.layout.sip_ips)]
+
+    async def find_serving_node(self) -> None:
+        """Note which node of the last place has the traffic now. Only that one is expected to be healthy."""
+        self._healthy_nodes -= set(self.layout.places[-1])
+        self.serving[-1] = (await self.run_in_thread("the addresses", self._find_holders))[-1][0]
+        self._healthy_nodes.add(self.serving[-1])
 
     def run(self, node: int, command: str, *arguments: str) -> str:
         """Return the output of a `sipherd` command on a host."""
@@ -147,8 +162,7 @@ class HostDeployment(ProcessDeployment):
         await Sleep(_STEADY_S)
         if not is_site_lost:
             await expect("the outage to end", lambda: self.probes[-1].is_steady, 60)
-            self.serving[-1] = (await self.run_in_thread("the addresses", self._find_holders))[-1][0]
-            self._healthy_nodes.add(self.serving[-1])
+            await self.find_serving_node()
 
 
 def _hand_over(deployment: HostDeployment, node: int) -> None:
@@ -181,6 +195,10 @@ async def _heal_split(deployment: HostDeployment) -> None:
     """Reconnect the nodes, so that they write the CDRs that wait for the peer."""
     await deployment.run_in_thread("the repair", partial(_separate, deployment, deployment.serving[-1], False))
     await Sleep(_SPLIT_BRAIN_S)
+    await expect("the outage to end", lambda: deployment.probes[-1].is_steady, 60)
+    await deployment.find_serving_node()
+    if deployment.layout.is_cold:  # without a cluster link, only a ping shows that the other node has seen a BYE
+        await Sleep(deployment.layout.ping_interval_s + _SPLIT_BRAIN_S)
 
 
 async def _rejoin(deployment: HostDeployment) -> None:
