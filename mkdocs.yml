@@ -102,6 +102,7 @@ nav:
       - What survives which failure: ha-failover.md
       - While a peer is unreachable: ha-split-brain.md
       - Media relays: ha-media.md
+      - Measurements: ha-measurements.md
       - Virtual IP: ha-virtual-ip.md
       - Shared database: ha-shared-database.md
       - Database per node: ha-database-per-node.md
