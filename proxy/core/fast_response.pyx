@@ -252,7 +252,9 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
 cdef inline bint may_need_route_repair(Fork fork, bytes data, Branch branch) except -1:
     """Return True if `restore_record_route` may change a response."""
     cdef bytes own_route = fork.worker.server_identity.record_route_prefix(branch.listener, branch.target.our_name)
-    return not contains_text(data, own_route) and (fork.is_in_dialog or contains_text(data, b";k="))
+    if contains_text(data, own_route):
+        return False
+    return fork.is_in_dialog or not fork.hides_topology or contains_text(data, b";k=")
 
 
 cdef inline void record_header_line(

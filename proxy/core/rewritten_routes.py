@@ -1,4 +1,4 @@
-"""Our Record-Route entries whose address the next hop has changed.
+"""Our Record-Route entries that the next hop has omitted from its response, or whose address it has changed.
 
 With `rewrite_contact`, Asterisk puts the source address of a request into its top Record-Route. That is not a listener
 if this server has opened a connection, or is behind NAT. The signature still identifies the entry, but it is not
@@ -41,11 +41,15 @@ def is_position_of_own_route(forwarding: ForwardingState, routes: list[NameAddr]
 
 def restore_record_route(fork: ResponseContext, branch: Branch, response: Message, own_prefix: bytes) -> Message:
     """Repair a 1xx or 2xx that lacks our Record-Route entry, which starts with `own_prefix`."""
-    if not fork.is_in_dialog:
-        return _restore_address(fork.worker.branch_and_route_signer, response, own_prefix)
-    if fork.final_status or response.has(RECORD_ROUTE) or response.cseq_method not in ("NOTIFY", "SUBSCRIBE"):
+    if response.has(RECORD_ROUTE):
+        signer = fork.worker.branch_and_route_signer
+        return response if fork.is_in_dialog else _restore_address(signer, response, own_prefix)
+    # Some callees do not copy the header (RFC 3261 §12.1.1). The caller's ACK and BYE would then lack our Route.
+    creates_dialog = not fork.is_in_dialog and not fork.hides_topology and response.cseq_method == "INVITE"
+    # In a dialog it need not be copied, but without it `rewrite_contact` makes this server the remote target.
+    refreshes_target = fork.is_in_dialog and response.cseq_method in ("NOTIFY", "SUBSCRIBE")
+    if fork.final_status or not (creates_dialog or refreshes_target):
         return response
-    # A phone need not copy the header, but without it `rewrite_contact` makes this server the remote target.
     request = parse(fork.forwarding.build_branch_request(branch.target, branch.via_branch, branch.listener, 0))
     lines = b"".join(b"\r\nRecord-Route: " + value for value in request.headers(RECORD_ROUTE))
     return parse(response.data.replace(b"\r\n\r\n", lines + b"\r\n\r\n", 1))

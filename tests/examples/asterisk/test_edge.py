@@ -139,6 +139,16 @@ def test_dialog_works_although_the_pbx_changes_our_port(tmp_path, statement, tra
     assert pbx.send("BYE").to == phone.source
 
 
+@pytest.mark.parametrize("changes", [[], UNTRACKED])
+def test_caller_can_hang_up_although_the_callee_does_not_copy_record_route(tmp_path, changes):
+    kit = make_kit(tmp_path, "edge", changes=changes)
+    invite = send(kit, "101", "INVITE", "600")
+    bare = Sent(invite.at, re.sub(rb"Record-Route: .*\n", b"", invite.data), invite.to, invite.listener)
+    phone, _ = establish(kit, bare)
+    assert ";k=" in phone.dialog.route_headers
+    assert host_of(phone.send("BYE")) == PBX1
+
+
 def test_rewritten_route_needs_our_signature(tmp_path):
     kit = make_kit(tmp_path, "edge", changes=UNTRACKED)
     _, pbx = establish(kit, rewritten(send(kit, "101", "INVITE", "600"), b"Record-Route"))
