@@ -141,7 +141,22 @@ class RegistrarNodeRouter(Feature):
             flow.origin, flow.socket, flow.received = second.node, second.socket, second.received
             flow.push_notification_data = phone.push_notification_data
             flows.append(flow)
+        for flow in flows:
+            if flow.socket != self.peer_addresses.get(flow.origin, self.own_address):
+                flow.origin = self._find_current_home(flow)
         return flows
+
+    def _find_current_home(self, flow: Target) -> int:
+        """Return the node that now has the address at which a phone registered, because nodes may swap addresses.
+
+        The result is 0 for this node, and the binding's own node if none has that address.
+        """
+        if flow.socket == self.own_address:
+            return 0
+        for node, address in self.peer_addresses.items():
+            if address == flow.socket:
+                return node
+        return flow.origin
 
     def _select_own_flows(self, worker: WorkerContext, message: Message, contacts: list[Target]) -> list[Target]:
         """Return the local flow that a peer's Route names, or else another one with its Contact.

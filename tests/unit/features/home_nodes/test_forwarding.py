@@ -84,6 +84,16 @@ def test_each_remote_contact_has_its_own_branch_and_q(tmp_path):
     assert router.select_contacts(received, CALLED, targets) == [local], "a call from a peer is never forwarded back"
 
 
+@pytest.mark.parametrize("origin", [1, 2])
+@pytest.mark.parametrize("socket", [BERLIN, MUNICH, b"10.0.0.5:5060"])
+def test_binding_follows_its_address_if_the_nodes_swap_addresses(tmp_path, origin, socket):
+    binding = Binding(b"sip:bob@10.0.0.1")
+    binding.origin_node, binding.socket = origin, socket
+    router, phones = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
+    (target,) = router.select_contacts(received_invite(tmp_path), CALLED, phones)
+    assert target.path.startswith(b"<sip:" + MUNICH) == {BERLIN: False, MUNICH: True}.get(socket, origin == 2)
+
+
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     received = received_invite(tmp_path)
     binding = Binding(b"sip:bob@10.0.0.1")
@@ -205,7 +215,7 @@ def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin.worker.features[RegistrarNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
     payload, cas_token = berlin.location.read_with_cas_token(b"bob@example.com")
     (desk,), (mobile,) = decode_bindings(payload), decode_bindings(payload)
-    mobile.contact, mobile.origin_node = b"sip:bob@203.0.113.2", 3
+    mobile.contact, mobile.origin_node, mobile.socket = b"sip:bob@203.0.113.2", 3, b"203.0.113.1:5060"
     commit_location_record(berlin.location, b"bob@example.com", cas_token, encode_bindings([desk, mobile]))
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
