@@ -6,6 +6,7 @@ services:
     entrypoint: [sh, -ec, "sipherd db create; exec sipherd run"]
     environment:
       PUBLIC_IP: ${PUBLIC_IP:?set it to the address at which phones reach this host}
+      LOCAL_IP: ${LOCAL_IP:-auto}
     # With published ports, phones that send while the container is being replaced would lose their source addresses.
     network_mode: host
     volumes: ["./compose.toml:/etc/sipherd/sipherd.toml:ro", "state:/var/lib/sipherd"]

@@ -36,7 +36,7 @@ def install(source, node, request):
     text, ports = re.sub(r"(?m)^#.*\n", "", source.read_text()), defaultdict(lambda: find_free_port(2))
     if source.parent.name == "container":  # the image adds both
         shutil.copy(PROJECT_ROOT / "conf/routing.py", directory)
-        text = re.sub(r"env:SIPHERD_LISTEN|auto:5060=env:PUBLIC_IP:5060", "127.0.0.1:5060", text)
+        text = re.sub(r"env:SIPHERD_LISTEN|env:LOCAL_IP:5060=env:PUBLIC_IP:5060", "127.0.0.1:5060", text)
     text += "" if "[listen]" in text else '\n[listen]\nudp = ["127.0.0.1:5060"]\n'
     ports[re.search(r'udp = \["(.*?)"', text)[1]] = node.port
     if "runtime_dir" not in text:

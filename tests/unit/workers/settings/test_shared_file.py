@@ -107,7 +107,12 @@ def test_pool_has_one_gateway_per_published_address(load, tmp_path):
 
 @pytest.mark.parametrize(("name", "host"), [("compose.toml", "127.0.0.1"), ("kubernetes.yaml", "192.0.2.100")])
 def test_container_examples_have_valid_settings(load, monkeypatch, tmp_path, name, host):
-    for variable, value in {"PUBLIC_IP": "192.0.2.1", "NODE_IP": "127.0.0.1", "POD_NAME": "sipherd-1"}.items():
+    for variable, value in {
+        "PUBLIC_IP": "192.0.2.1",
+        "LOCAL_IP": "auto",
+        "NODE_IP": "127.0.0.1",
+        "POD_NAME": "sipherd-1",
+    }.items():
         monkeypatch.setenv(variable, value)
     (tmp_path / "node.secret").write_text(generate_key_pair(tmp_path / "cluster.key"))
     manifest = (Path(__file__).parents[4] / "conf/container" / name).read_text()
