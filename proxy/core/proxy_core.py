@@ -67,6 +67,8 @@ if not cython.compiled:
         return False
 
 
+# by `may_rewrite_from_header`
+_ACK_FORWARDERS = {flag: partial(forward_ack_without_policy, flag) for flag in (False, True)}
 ABSORBED_BY_TRANSACTION = int(TransactionMatchResult.ABSORBED_BY_TRANSACTION)
 _REQUEST_FOR_NEW_TRANSACTION = int(TransactionMatchResult.NEW_REQUEST)
 _RESPONSE_AFTER_FINAL_RESPONSE = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
@@ -289,7 +291,7 @@ class ProxyCore:
         """Forward an ACK that matches no transaction, or let the policy route it."""
         may_rewrite_from = self.policy_rewrites_caller_id
         if self.ack_router is None:
-            handle_unmatched_ack(ack, partial(forward_ack_without_policy, may_rewrite_from))
+            handle_unmatched_ack(ack, _ACK_FORWARDERS[may_rewrite_from])
         else:
             self.ack_router.on_ack(ack, self.policy, may_rewrite_from)
 

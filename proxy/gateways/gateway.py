@@ -156,7 +156,7 @@ class Gateway:
         else:
             if not skip_strip_and_prefix:
                 user = self.prefix + user[self.strip :]
-            target = target_for(b"sip:" + (user + b"@" if user else b"") + domain)
+            target = target_for(b"".join((b"sip:", user, b"@" if user else b"", domain)))
         if domain_uri:
             target.received = self.address
         target.socket = self.socket

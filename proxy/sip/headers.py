@@ -223,7 +223,9 @@ class NameAddr:
     @property
     def display(self) -> bytes:
         """The unquoted display name, or b"" if there is none."""
-        return unquote(self._raw_display_name.strip()) if self._raw_display_name else b""
+        if self._display_start >= self._display_end:
+            return b""
+        return unquote(slice_bytes(self._text, self._display_start, self._display_end).strip())
 
     def param(self, name: bytes) -> bytes | None:
         """Return the value of a header parameter such as `tag`. The result is None if the parameter

@@ -16,7 +16,7 @@ from workers.system.rotated_files import list_recent_rotated_files
 from workers.system.terminal_json import terminal_safe_json
 
 if not cython.compiled:
-    from proxy.sip.grammar import find_text
+    from proxy.sip.grammar import find_text, slice_bytes, slice_equals
 
 CDR_TAIL_READ_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
 MAX_CDRS_IN_DUPLICATE_FILTER: Final = 20_000  # dialog IDs remembered as already written
@@ -125,7 +125,8 @@ class CdrFile:
             self._add_to_duplicate_filter(read_last_cdr_lines(path))
 
     def _add_to_duplicate_filter(self, lines: list[bytes]) -> None:
-        recent, order = self._recent_cdr_fingerprints, self._cdr_fingerprints_oldest_first
+        recent = cython.declare(set, self._recent_cdr_fingerprints)
+        order = self._cdr_fingerprints_oldest_first
         for line in lines:
             fingerprint = _cdr_fingerprint(line)
             if fingerprint not in recent:  # after a write error, the last lines are read again
@@ -140,11 +141,13 @@ def _cdr_fingerprint(line: bytes) -> bytes:
 
     It is the dialog ID plus the fields that a corrected CDR for the same call would change.
     """
-    did = line[: find_text(line, b",")]
-    if line.endswith(b"]}\n"):
+    size = len(line)
+    did = slice_bytes(line, 0, max(find_text(line, b","), 0))
+    if slice_equals(line, max(size - len(b"]}\n"), 0), size, b"]}\n"):
         did += line.partition(b'"inferred"')[2]
-    # the end of `"answer":null`, because the search stops at each occurrence of its first byte
-    return did + b"?" if find_text(line, b'wer":null') >= 0 else did
+    # the end of `"answer":`, because the search stops at each occurrence of its first byte
+    answer = find_text(line, b'wer":') + len(b'wer":')
+    return did + b"?" if slice_equals(line, min(answer, size), min(answer + len(b"null"), size), b"null") else did
 
 
 def read_last_cdr_lines(path: Path) -> list[bytes]:

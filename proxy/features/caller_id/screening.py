@@ -115,7 +115,8 @@ def _present(forwarding: ForwardingState, uri: bytes, name: bytes | None) -> Non
         name = display if display and _is_acceptable_name(display, uri) else b""
     if name != display or (sender.uri != uri and not _names_same_user(forwarding, sender.uri, uri)):
         forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, name, uri))
-    changes.add(b"P-Asserted-Identity", b"".join((quote_string(name) + b" <" if name else b"<", uri, b">")))
+    parts = (quote_string(name), b" <", uri, b">") if name else (b"<", uri, b">")
+    changes.add(b"P-Asserted-Identity", b"".join(parts))
 
 
 def _is_acceptable_name(name: bytes, uri: bytes) -> bool:

@@ -40,7 +40,7 @@ class ByeTracker:
     def date_bye(self, dialog: Dialog, is_sender_verified: bool) -> None:
         """Give a BYE that crosses the gateway's the time of that one, because the gateway has stopped billing then."""
         gateway_bye_ms = self._gateway_bye_times.get(dialog.key, 0)
-        if gateway_bye_ms > dialog.answered_ms > 0 and len(dialog.callees) == 1:
+        if gateway_bye_ms and gateway_bye_ms > dialog.answered_ms > 0 and len(dialog.callees) == 1:
             dialog.bye_received_ms = min(dialog.bye_received_ms, gateway_bye_ms)
         elif is_sender_verified and dialog.sender().is_gateway() and dialog.sender().is_confirmed:
             if len(self._gateway_bye_times) >= _MAX_PENDING_BYES:

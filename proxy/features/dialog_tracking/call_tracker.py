@@ -309,6 +309,8 @@ class CallTracker(DialogObserver):
         return True
 
 
+@cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(dialog=Dialog)  # type: ignore[untyped-decorator]
 def _has_own_requests(dialog: Dialog) -> bool:
     """Return True if this server has sent a request to either party of the message's leg."""
     return dialog.recipient().own_cseq > 0 or dialog.sender().own_cseq > 0

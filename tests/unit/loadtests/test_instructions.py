@@ -45,9 +45,6 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "trunk": 283_000,
         "tcp-refresh": 32_600,
     }
-OVER_THE_LIMIT = {
-    "provider-carrier": "it needs 332,000, since the size check and the gateway's outbound proxy were added"
-}
 
 
 # For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
@@ -81,12 +78,10 @@ def costs(tmp_path_factory):
 
 @needs_reference_platform
 @pytest.mark.parametrize("operation", INSTRUCTION_LIMITS)
-def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path, request):
+def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
-    if operation in OVER_THE_LIMIT:
-        request.applymarker(pytest.mark.xfail(reason=OVER_THE_LIMIT[operation], raises=AssertionError, strict=True))
     for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
-        if cost > INSTRUCTION_LIMITS[operation] and operation not in OVER_THE_LIMIT:
+        if cost > INSTRUCTION_LIMITS[operation]:
             again = run_profiler([operation], PROFILED_BATCH_COUNT, tmp_path, 1_000 * run)
             cost = min(cost, instructions_per_operation(again[operation]))
     assert cost <= INSTRUCTION_LIMITS[operation]
