@@ -382,7 +382,7 @@ def test_one_function_judges_a_partys_packet_counts():
 
 
 def test_takeover_scans_the_dialog_table_only_in_slices():
-    scan = re.compile(r"\b(?:iter_batches|iter_inactive_records|scan_inactive_records|table\.scan)[(, ]")
+    scan = re.compile(r"\b(?:iter_batches|scan_inactive_records|table\.scan)[(, ]")
     names = (
         "dialog_tracking/takeover_scan",
         "dialog_tracking/takeover",
@@ -390,8 +390,7 @@ def test_takeover_scans_the_dialog_table_only_in_slices():
         "uac/resumption",
     )
     paths = [*(ROOT / f"proxy/features/{name}.py" for name in names), ROOT / "workers/udp/request_recovery.py"]
-    # takeover.py applies the messages that a peer has stored, which must precede any timer.
-    assert [len(scan.findall(path.read_text())) for path in paths] == [2, 1, 0, 0, 0]
+    assert [len(scan.findall(path.read_text())) for path in paths] == [2, 0, 0, 0, 0]
 
 
 def test_features_import_each_other_in_one_order():

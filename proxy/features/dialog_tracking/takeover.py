@@ -40,7 +40,6 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.header import (
     read_state,
 )
-from proxy.dialog.inactive_records import iter_inactive_records
 from proxy.dialog.outage import Outage
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState
@@ -136,6 +135,7 @@ class CallSetupFailover:
         self.worker.features[UnreplicatedDialogFilter] = self.filter_for_unknown_call_messages
         self.worker.features[SplitBrainCallProber] = SplitBrainCallProber(self.call_tracker)
         self.has_lost_peer = False
+        self._deferred_message_scan: TakeoverScan | None = None  # while it runs
         self.next_dialog_scan_at = inf
         self.network_outage_started_at = inf
         self.peer_resync_deadline = 0.0
@@ -210,6 +210,7 @@ class CallSetupFailover:
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
         self._poll_peer_state()
+        self._finish_deferred_message_scan()
         if fork.final_status or self.call_tracker.failover.has_peer_node_sent_final_response(fork):
             return True
         state = load_pending_invite_state(self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog)
@@ -242,6 +243,8 @@ class CallSetupFailover:
         Call this several times a second.
         """
         self._poll_peer_state()
+        if self._deferred_message_scan is not None:
+            return
         now = self.worker.now
         if now >= self.next_dialog_scan_at:
             self.next_dialog_scan_at = inf
@@ -278,23 +281,39 @@ class CallSetupFailover:
                 self.outage_ended_at_unix_ms = self.worker.wall_ms - _OUTAGE_END_BACKDATING_MS
             self.network_outage_started_at = inf
         if had_lost_peer and not self.has_lost_peer:
-            self._apply_deferred_dialog_events()
-            self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
+            self._scan_for_deferred_messages()
         elif self.has_lost_peer and not had_lost_peer and self.dialog_store.rules.is_anycast_cluster:
             RingingRecovery(self.worker.transaction_layer).start(now)
 
-    def _apply_deferred_dialog_events(self) -> None:
+    def _scan_for_deferred_messages(self) -> None:
         """Apply to this worker's calls the ACKs, BYEs and responses that are waiting in the dialog table.
 
         A node stores such a message if it arrives before the call's dialog record has been
-        replicated to that node. The messages must be applied before any timeout can fire. Applying
-        them also stops ended calls from counting against limits.
+        replicated to that node. The messages must be applied before a fork times out, so a timeout
+        finishes the scan at once. Applying them also stops ended calls from counting against limits.
 
         The periodic scan of the dialog table (`DialogSweep`) applies and removes them too, but only
         some seconds later.
         """
-        rows = iter_inactive_records(self.dialog_store.table)
-        stored = [decode_deferred_message(*row) for row in rows if is_deferred_message_record(row[1])]
+        found: Rows = []
+
+        def collect(rows: Rows) -> None:
+            found.extend(row for row in rows if is_deferred_message_record(row[1]))
+
+        self._finish_deferred_message_scan()
+        on_done = partial(self._apply_deferred_messages, found)
+        self._deferred_message_scan = TakeoverScan(self.worker, self.dialog_store.table, [collect], on_done=on_done)
+        self._deferred_message_scan.start_now()
+
+    def _finish_deferred_message_scan(self) -> None:
+        while self._deferred_message_scan is not None:
+            self._deferred_message_scan.step()
+
+    def _apply_deferred_messages(self, rows: Rows) -> None:
+        self._deferred_message_scan = None
+        self.peer_resync_deadline = 0.0
+        self.next_dialog_scan_at = self.worker.now
+        stored = [decode_deferred_message(*row) for row in rows]
         for event in sorted(filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE):
             if self.is_call_id_hash_of_this_worker(hash_call_id(event.call_id)):
                 apply_deferred_message_to_dialog(self.dialog_store, event)

@@ -151,7 +151,9 @@ def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(nod
     assert set(summary(node.advance(2) + node.tick())) == {f"CANCEL {BOB}"}
 
 
-def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Node) -> None:
+@pytest.mark.parametrize("records_per_slice", [1, 500])
+def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node, monkeypatch, records_per_slice) -> None:
+    monkeypatch.setattr("proxy.features.dialog_tracking.takeover_scan._RECORDS_PER_SLICE", records_per_slice)
     ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.dialog_store
     record, did = node.dialog.encoded_record, node.dialog.did
     store.remove_record(node.key, node.dialog.cas_token)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.inactive_records import iter_inactive_records
+from proxy.dialog.inactive_records import scan_inactive_records
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import EndReason
 from proxy.features.dialog_tracking.setup_state import (
@@ -152,7 +152,7 @@ def test_ring_timeout_that_ended_the_call_is_repeated(node: Node, headers: dict,
     node.crash(resumes=False)
     if successor != "worker":
         node.takeover.own_node_and_pid = (2, 999)
-    node.takeover.resend_final_responses([*iter_inactive_records(node.takeover.dialog_store.table)])
+    node.takeover.resend_final_responses(scan_inactive_records(node.takeover.dialog_store.table, 0, 100_000)[0])
     resent = node.set_active(successor != "standby") + node.advance(1.4) + node.tick()
     expected = [] if successor == "standby" else sent
     assert {(each.data, each.to) for each in resent} == {(each.data, each.to) for each in expected}
@@ -310,7 +310,7 @@ def test_only_the_responsible_worker_resends_a_final_response(node: Node, obstac
         node.takeover.is_call_id_hash_of_this_worker = lambda _: False
     elif obstacle == "other node":
         node.takeover.own_node_and_pid = (2, 999)
-    node.takeover.resend_final_responses([*iter_inactive_records(node.takeover.dialog_store.table)])
+    node.takeover.resend_final_responses(scan_inactive_records(node.takeover.dialog_store.table, 0, 100_000)[0])
     resent = [(each.data, each.to) for each in node.advance(0)]
     assert resent == ([] if obstacle else [(failure.data, failure.to)])
 
