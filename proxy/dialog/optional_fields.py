@@ -107,6 +107,7 @@ MEDIA_NODE_FIELD: Final = _declare(b"media_node", MergeRule.WITH_SDP_ANSWER)  # 
 MEDIA_MOVE_FIELD: Final = _declare(b"move", MergeRule.WITH_SDP_ANSWER)  # see `MediaMove`
 MEDIA_BEFORE_MOVE_FIELD: Final = _declare(b"before_move", MergeRule.WITH_SDP_ANSWER)  # the session to return to
 EARLY_MOVE_FIELD: Final = _declare(b"early_move")  # the INVITE whose SDP answer an UPDATE has replaced
+SDP_EXCHANGES_FIELD: Final = _declare(b"exchanges")  # the latest in-dialog transactions whose 2xx had an SDP
 MEDIA_SUMMARY_FIELD: Final = _declare(b"moved")  # the moves, as the history shows them
 MEDIA_STATS_FIELD: Final = _declare(b"heard")  # JSON, as `media` in the CDR
 UNFINISHED_REMEDY_FIELD: Final = _declare(b"remedy")  # the party that has yet to get the real session again

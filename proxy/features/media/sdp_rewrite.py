@@ -37,9 +37,10 @@ from proxy.features.media.move_state import (
     repeats_replaced_answer,
     request_move,
 )
+from proxy.features.media.overtaken_2xx import is_overtaken_2xx, note_exchange
 from proxy.features.media.relay_location import is_on_peer_loopback, put_media_node
 from proxy.features.media.relays import NgResponse, ignore_response, is_unknown_session
-from proxy.features.media.sdp_origin import continue_origin_of, is_earlier_version
+from proxy.features.media.sdp_origin import continue_origin_of
 from proxy.features.media.session import (
     RELEASED_SESSION,
     MediaSession,
@@ -89,7 +90,7 @@ def rewrite_sdp(
     cached = session.cached_sdp_answer(message, known) or session.cached_sdp_offer(message, known)
     if cached:
         callback(cached)
-    elif session.answerer_tag and _is_overtaken_2xx(current_dialog, session, message, text):
+    elif session.answerer_tag and is_overtaken_2xx(current_dialog, session, message, text):
         callback(SDP_TO_REMOVE)  # its receiver only repeats the ACK
     else:
         rewrite = PendingSdpRewrite(media, current_dialog, message, text, callback, receiver)
@@ -99,13 +100,6 @@ def rewrite_sdp(
             rewrite.send_after_failover(session)
         else:
             rewrite.send_sdp_to_relay(session)
-
-
-def _is_overtaken_2xx(dialog: Dialog, session: MediaSession, message: Message, sdp: bytes) -> bool:
-    """Return True for a 2xx that is retransmitted after a later offer has been answered, because its ACK was lost."""
-    if message.method != "INVITE" or message.status < 200 or not session.offerer_tag or not dialog.answered_ms:
-        return False
-    return is_earlier_version(sdp, session.sdp_from(message.to_tag))
 
 
 def _has_hung_up(dialog: Dialog) -> bool:
@@ -428,6 +422,8 @@ class PendingSdpRewrite:
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
                 session.recording_files = f"{session.recording_files} {name}".strip()
+        if self.message.status >= 200 and not session.has_branch(self.message.branch) and self.dialog.answered_ms:
+            note_exchange(self.dialog, self.message)
         if not store_media_session(self.dialog, session, must_leave) and not must_leave:
             self.failed_write_count, self.session = self.failed_write_count + 1, None
             if is_last_attempt:

@@ -71,10 +71,11 @@ def test_retransmitted_2xx_has_same_sdp_from_any_worker(call):
     assert call.relay.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
+@pytest.mark.parametrize("origin", ["o=- 1 {}", "o=- 1 1", "o=- {} 1"])
 @pytest.mark.parametrize("later_offerer", ["alice", "bob"])
-def test_2xx_that_is_retransmitted_after_a_later_exchange_does_not_reach_the_relay(call, later_offerer):
+def test_2xx_that_is_retransmitted_after_a_later_exchange_does_not_reach_the_relay(call, later_offerer, origin):
     def bobs_sdp(version, port):
-        return sdp(port).replace("o=- 1 1", f"o=- 1 {version}")
+        return sdp(port).replace("o=- 1 1", origin.format(version))
 
     call.set_up()
     call.request(call.alice, "INVITE", sdp(4002))
