@@ -20,7 +20,9 @@ from typing import Any, Final
 
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import worker_benchmark
+from loadtests.nodes.move_benchmark import MOVED_CALL_OPERATION, MoveBenchmark
 from loadtests.nodes.node_benchmark import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
+from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.worker_benchmark import TRANSACTION_EXPIRY_WAIT_S, ValgrindInstructionCounter, WorkerBenchmark
 from loadtests.phones.tcp_tls_phones import (
     BENCHMARK_OPERATION_BY_NAME,
@@ -213,6 +215,11 @@ def _count_instructions(operation: str, batch_size: int, batch_count: int) -> No
     allocator.install_object_allocator()
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
+        if operation == MOVED_CALL_OPERATION:
+            with Rtpengine(Path(name), options=("--log-level=3",)) as relay:
+                moves = MoveBenchmark(Path(name), relay, batch_size)
+                worker_benchmark.run_batches(moves, operation, batch_count, _WARMUP_BATCHES)
+            return
         if transport not in ("tcp", "tls"):
             operation, _, batch_suffix = operation.partition("@")
             parts = batch_size // int(batch_suffix or batch_size)

@@ -5,7 +5,7 @@ handles TCP and TLS. The provider, media and trunk calls use a complete worker w
 configuration of `loadtests/nodes/setups`, and include writing the CDR and the call history. The
 kernel and the phones are not counted. Memory layout changes the count by up to 1.4 %, through
 collisions in the interpreter's attribute cache, so the lowest of several runs is used. Requires
-Debian's valgrind package.
+Debian's valgrind package, and `--only moved-call` also rtpengine.
 
     python -m loadtests.speed.instructions --only provider-carrier --runs 1 --by inclusive --top 80
 

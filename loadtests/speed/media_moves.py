@@ -16,10 +16,8 @@ from __future__ import annotations
 
 import argparse
 import cProfile
+import gc
 import pstats
-import re
-import select
-import socket
 import subprocess
 import sys
 import time
@@ -29,21 +27,15 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from loadtests.nodes.node_benchmark import NodeBenchmark
+from loadtests.nodes.move_benchmark import MoveBenchmark
 from loadtests.nodes.rtpengine import Rtpengine
-from loadtests.nodes.worker_benchmark import SDP, build_response, header_value, open_socket
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from proxy.features.media.bencode import bencode_loads
 from proxy.limits.counters import MEDIA_MOVES_COMPLETED, MEDIA_MOVES_WITHOUT_AUDIO
-from proxy.shm.batch_scan import iter_batches
-from workers.runtime.internal_messages import InternalMessage, send_internal_message
+from workers.system import allocator
 
 _GOAL: Final = 2.0
 _BATCH_SIZE: Final = 32
 _WARMUP_ROUNDS: Final = 2
-_MAX_EXCHANGES: Final = 50  # of one batch's moves
-_RTP_PACKETS: Final = 6
-_ANSWER: Final = SDP.replace("o=- 1 1", "o=- 1 2").replace(" 0 8 101", " 0 101").replace("a=rtpmap:8 PCMA/8000\r\n", "")
 _COUNTED_FUNCTIONS: Final = {"_write": "record_writes", "decode_media_session": "session_decodings"}
 _COUNTED_FUNCTIONS.update(get_dialog="record_reads", parse_sdp="sdp_parsings")
 _RUN_AS_PLAIN_PYTHON: Final = """import runpy, sys
@@ -72,89 +64,29 @@ class _CpuTimer:
         self._started_at = None
 
 
-class _MoveBenchmark(NodeBenchmark):
-    """The benchmark of an anchored call, with a real relay and a move between the ACK and the BYE."""
+class _TimedMoves(MoveBenchmark):
+    """Measures the worker's CPU time, and profiles the moves once `profiler` is set."""
 
     def __init__(self, directory: Path, rtpengine: Rtpengine) -> None:
-        super().__init__(directory, "media", _BATCH_SIZE)
+        super().__init__(directory, rtpengine, _BATCH_SIZE)
         self.timer = self.valgrind_counter = _CpuTimer()
-        self.commands = Counter[str]()
-        self.moves_calls = False
         self.profiler: cProfile.Profile | None = None
-        self._rtpengine, self._control, self._rtp = rtpengine, open_socket("127.0.0.1"), open_socket("127.0.0.1")
-        self._control.settimeout(30)
-
-    def _write_config(self, directory: Path, has_media: bool) -> Path:
-        path = super()._write_config(directory, has_media)
-        path.write_text(path.read_text() + "move_rate = 100_000\n")
-        return path
-
-    def _respond_to_rtpengine(self) -> bool:
-        has_responded = False
-        while select.select([self.relay], [], [], 0)[0]:
-            command, sender = self.relay.recvfrom(65_535)
-            self.commands[bencode_loads(command.partition(b" ")[2])[b"command"].decode()] += 1
-            self._control.sendto(command, (self._rtpengine.host, self._rtpengine.port))
-            self.relay.sendto(self._control.recv(65_535), sender)
-            has_responded = True
-        return has_responded
 
     def _write_history_and_cdrs(self) -> None:
         seconds = self.timer.seconds
         super()._write_history_and_cdrs()
         self.timer.seconds = seconds  # that is the timekeeper's work
 
-    def exchange_datagrams(self, datagrams: list[str], sender: socket.socket) -> tuple[list[str], list[str]]:
-        if self.moves_calls and datagrams and datagrams[0].startswith("BYE "):
-            self.timer.profiler = self.profiler
-            self._move_calls()
-            self.timer.profiler = None
-        return super().exchange_datagrams(datagrams, sender)
-
     def _move_calls(self) -> None:
-        for session_id in self._rtpengine.ng_command("list", limit=1_000)[b"calls"]:
-            self._rtpengine.ng_command("delete", **{"call-id": session_id})
-        for rows in iter_batches(self.process_context.tables.dialogs.scan, 100):
-            for key, _ in rows:
-                message = b"0 %d %b" % (self.udp.worker_context.wall_ms, key)
-                send_internal_message(self.process_context, 0, InternalMessage.CHECK_MEDIA, message)
-        offers: list[str] = []
-        for _ in range(_MAX_EXCHANGES):
-            if len(offers) < 2 * _BATCH_SIZE:
-                offers += self._accept_reinvites()
-        self._accept_reinvites()
-        for offer in offers:
-            destination = self._rtpengine.host, int(re.findall(r"m=audio (\d+)", offer)[0])
-            for number in range(_RTP_PACKETS):
-                self._rtp.sendto(b"\x80\0\0%c" % number + bytes(168), destination)
-        time.sleep(0.1)  # until the relay has counted them
-        for seconds in (0.6, 0.6, 0.02):
-            self.advance_clocks(seconds)
-            self._accept_reinvites()
-
-    def _accept_reinvites(self) -> list[str]:
-        """Run the worker, queue a 200 for each re-INVITE that it has sent, and return those."""
-        self.advance_clocks(0.01)
-        invites = []
-        received = super().exchange_datagrams([], self.phone_socket)
-        for sock, messages in zip((self.phone_socket, self.callee_socket), received, strict=True):
-            for invite in (each for each in messages if each.startswith("INVITE ")):
-                response = build_response(invite, "200 OK", f"\r\nContact: <{invite.split()[1]}>", _ANSWER)
-                assert header_value(invite, "To").count(";tag=") == 1
-                sock.sendto(response.encode(), self.server_socket.getsockname())
-                invites.append(invite)
-        return invites
+        self.timer.profiler = self.profiler
+        super()._move_calls()
+        self.timer.profiler = None
 
     def measure_batch(self, number: int, moves_calls: bool) -> tuple[float, Counter[str]]:
         """Run a batch of calls, and return the worker's CPU time and relay commands."""
         self.moves_calls, self.timer.seconds, self.commands = moves_calls, 0.0, Counter()
         self.run_call_batch(number)
         return self.timer.seconds, self.commands
-
-    def close(self) -> None:
-        super().close()
-        self._control.close()
-        self._rtp.close()
 
 
 def _summarize_profile(profiler: cProfile.Profile, moves: int, lines: int) -> dict[str, float]:
@@ -169,9 +101,11 @@ def _summarize_profile(profiler: cProfile.Profile, moves: int, lines: int) -> di
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Alternate the batches; return the report, and True if all calls have moved and had audio."""
+    gc.disable()  # as in every worker
+    allocator.install_object_allocator()
     with (
         Rtpengine(directory, options=("--log-level=3",)) as rtpengine,
-        closing(_MoveBenchmark(directory, rtpengine)) as benchmark,
+        closing(_TimedMoves(directory, rtpengine)) as benchmark,
     ):
         benchmark.set_up_before_first_call()
         call_s, move_s = [], []
