@@ -95,7 +95,7 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
 def test_party_of_a_lost_session_does_not_take_over_the_call_that_has_its_port(tmp_path, request):
     version = subprocess.run(["rtpengine", "--version"], capture_output=True, text=True, check=False)
     if "Version: 12.5." in version.stdout + version.stderr:
-        request.applymarker(pytest.mark.xfail(reason="rtpengine 12.5 follows the stray sender", strict=True))
+        request.applymarker(pytest.mark.xfail(reason="rtpengine 12.5 remembers only the last sender", strict=True))
     (tmp_path / "policy.py").write_text(POLICY.replace('codecs=("PCMA",)', ""))
     with ExitStack() as stack:
         relay = stack.enter_context(Rtpengine(tmp_path))
