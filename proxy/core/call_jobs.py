@@ -11,13 +11,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Generator
-from enum import IntEnum
 from math import inf
-from types import coroutine
 from typing import Any, Final
 
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
+from proxy.core.job_priority import Priority
 from proxy.transaction.timer_heap import Timer, TimerHeap
 
 # The responses for these jobs queue up in front of new calls. A job that waits longer for a slow peer stops counting.
@@ -28,14 +27,14 @@ _LOOP_TIME_PER_STEP_S: Final = 0.002
 _MAX_STEPS_PER_SLICE: Final = 16
 
 
-class Priority(IntEnum):
-    """The order in which jobs get their turn. From `RESTORES_AUDIO` on, they wait while others await responses."""
+class _Suspension:
+    """An awaitable that returns control to `CallJob.step`."""
 
-    IMMEDIATE = 0  # a call's end, an emergency call, a recording's pause
-    LOCAL = 1  # work that awaits no response, and paces itself
-    RESTORES_AUDIO = 2
-    NORMAL = 3
-    OPTIONAL = 4  # the call works without it
+    def __await__(self) -> Generator[None, None, None]:
+        yield
+
+
+_SUSPENSION: Final = _Suspension()
 
 
 class CallJob:
@@ -73,20 +72,18 @@ class CallJob:
         """True if `wake` has been called since the last `sleep`."""
         return self._wake_at < inf
 
-    @coroutine
-    def sleep(self, seconds: float) -> Generator[None, None, None]:
+    async def sleep(self, seconds: float) -> None:
         """Wait for some time, or until `wake`, and then for the job's turn. A time of 0 only yields to other work."""
         self._queue_after(min(seconds, self._wake_at - self.worker.now))
         self._wake_at = inf
-        yield
+        await _SUSPENSION
 
-    @coroutine
-    def wait(self, operation: AsyncOperation, timeout_s: float = inf) -> Generator[None, None, bool]:
+    async def wait(self, operation: AsyncOperation, timeout_s: float = inf) -> bool:
         """Wait until an operation is done. Return False if the time is up first, which does not end the operation."""
         self._operation = operation
         if timeout_s < inf and not operation.is_done:
             self._timer = self._runner.timers.call_later(self.worker.now, timeout_s, self.step)
-        yield
+        await _SUSPENSION
         return operation.is_done
 
     # -- for the job's owner ----------------------------------------------------------------------

@@ -69,43 +69,39 @@ def parse_message_sdp(message: Message) -> SessionDescription:
 
 def parse_sdp(text: bytes) -> SessionDescription:
     """Parse SDP text, skipping malformed lines."""
-    sdp = SessionDescription()
+    streams: list[MediaStream] = []
+    stream = None
     address, direction = "", _DIRECTIONS[0]
     names: dict[str, str] = {}  # codec names by payload type, for the current stream
     for line in text.decode("utf-8", "replace").splitlines():
-        kind, _, value = line.partition("=")
-        fields = value.split()
-        stream = sdp.streams[-1] if sdp.streams else None
-        if kind == "m" and len(fields) > 3:
+        if line.startswith("m=") and len(fields := line[2:].split()) > 3:
             port = fields[1].partition("/")[0]
             port_number = int(port) if port.isdecimal() and len(port) < 6 else 0
             _resolve_codec_names(stream, names)
             names = {}
-            media_stream = MediaStream(fields[0], port_number, fields[2], fields[3:], "", "")
-            media_stream.address, media_stream.direction = address, direction
-            sdp.streams.append(media_stream)
-        elif kind == "c" and len(fields) == 3:
+            stream = MediaStream(fields[0], port_number, fields[2], fields[3:], address, direction)
+            streams.append(stream)
+        elif line.startswith("c=") and len(fields := line[2:].split()) == 3:
             connection_address = fields[2].partition("/")[0]
             if stream is None:
                 address = connection_address
             else:
                 stream.address = connection_address
-        elif kind == "a" and value in _DIRECTIONS:
+        elif line.startswith("a=rtpmap:") and len(fields := line.split()) == 2:
+            names[fields[0][9:]] = fields[1].partition("/")[0].upper()
+        elif len(line) == len("a=sendrecv") and line.startswith("a=") and line[2:] in _DIRECTIONS:
             if stream is None:
-                direction = value
+                direction = line[2:]
             else:
-                stream.direction = value
-        elif kind == "a" and value.startswith("rtpmap:") and len(fields) == 2:
-            names[fields[0][7:]] = fields[1].partition("/")[0].upper()
-    _resolve_codec_names(sdp.streams[-1] if sdp.streams else None, names)
-    return sdp
+                stream.direction = line[2:]
+    _resolve_codec_names(stream, names)
+    return SessionDescription(streams)
 
 
 def _resolve_codec_names(stream: MediaStream | None, names: dict[str, str]) -> None:
     """Replace the payload type numbers in an SDP media stream's `codecs` with codec names."""
     if stream is not None:
-        name_by_payload = STATIC_PAYLOAD_TYPES | names
-        stream.codecs = [name_by_payload.get(codec, codec) for codec in stream.codecs]
+        stream.codecs = [names.get(codec, STATIC_PAYLOAD_TYPES.get(codec, codec)) for codec in stream.codecs]
 
 
 def extract_sdp(message: Message) -> bytes:

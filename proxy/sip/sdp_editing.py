@@ -7,14 +7,15 @@ from collections.abc import Callable
 from typing import Final
 
 from proxy.sip.sdp import STATIC_PAYLOAD_TYPES
+from proxy.sip.sdp_streams import split_sections
 
 # Payload formats that accompany a codec; a stream with only these carries no media.
 NON_CODEC_PAYLOAD_FORMATS: Final = frozenset({"TELEPHONE-EVENT", "CN", "RTX", "RED", "ULPFEC"})
-_SECTION_START_PATTERN: Final = re.compile(r"(?m)^(?=m=)")
 _MEDIA_LINE_PATTERN: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
-_RTPMAP_PATTERN: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
-_RTX_FMTP_PATTERN: Final = re.compile(r"(?m)^a=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
-_FORMAT_ATTRIBUTE_PATTERN: Final = re.compile(r"(?m)^a=(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
+# These three begin with a literal instead of "^", because the search is then several times faster.
+_RTPMAP_PATTERN: Final = re.compile(r"\na=rtpmap:(\d+) +([^/\s]+)")
+_RTX_FMTP_PATTERN: Final = re.compile(r"\na=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
+_FORMAT_ATTRIBUTE_PATTERN: Final = re.compile(r"a=(?<=\na=)(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
 _FEEDBACK_ATTRIBUTE_PATTERN: Final = re.compile(r"(?m)^a=(?:rtcp-fb|rtcp-rsize|extmap)\b[^\n]*\n")
 _VIDEO_REPAIR_FORMATS: Final = ("RTX", "RED", "ULPFEC", "FLEXFEC-03")
 
@@ -25,7 +26,7 @@ def filter_codecs(sdp: str, media: str, is_wanted: Callable[[str], bool]) -> str
     `is_wanted` gets each codec name in upper case. An empty `media` selects all streams. The
     result is None if a stream would be left without a codec.
     """
-    sections = _SECTION_START_PATTERN.split(sdp)
+    sections = [each.decode("utf-8", "surrogatepass") for each in split_sections(sdp.encode("utf-8", "surrogatepass"))]
     for index, section in enumerate(sections):
         line = _MEDIA_LINE_PATTERN.match(section)
         if line is None or media not in ("", line[1]) or line[2] == "0" or "RTP" not in line[3]:

@@ -29,6 +29,8 @@ def with_crypto_suite_of(offer: bytes, *exchanged: bytes) -> bytes:
 
     A media relay offers all that it knows, which no longer fits into a UDP packet.
     """
+    if b"a=crypto:" not in offer:
+        return offer
     suites = [set(_CRYPTO_LINE_PATTERN.findall(sdp)) for sdp in exchanged if b"a=crypto:" in sdp]
     used = set.intersection(*suites) if suites else set()
     return b"".join(

@@ -10,7 +10,6 @@ import re
 from itertools import count
 from typing import Final
 
-_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(?=m=)")
 # media type, port, and the protocol with the first format
 _MEDIA_LINE_PATTERN: Final = re.compile(rb"m=(\S{1,20}) +(\d+)\S* +(\S{1,40} +\S{1,40})")
 _MID_PATTERN: Final = re.compile(rb"(?m)^a=mid:(\S{1,64})\r?\n")
@@ -53,7 +52,12 @@ class _Stream:
 
 def split_sections(sdp: bytes) -> list[bytes]:
     """Return the session part of an SDP, followed by its media sections."""
-    return _SECTION_START_PATTERN.split(sdp)
+    sections = [b""] if sdp.startswith(b"m=") else []
+    start = 0
+    while end := sdp.find(b"\nm=", start) + 1:
+        sections.append(sdp[start:end])
+        start = end
+    return [*sections, sdp[start:]]
 
 
 def _parse_streams(sdp: bytes) -> tuple[bytes, list[_Stream]]:

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.call_jobs import CallJob, Priority
+from proxy.core.call_jobs import CallJob
+from proxy.core.job_priority import Priority
 from workers.runtime.internal_messages import decode_keys
 
 if TYPE_CHECKING:

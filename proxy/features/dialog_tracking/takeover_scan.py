@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from proxy.core.call_jobs import CallJob, Priority
+from proxy.core.call_jobs import CallJob
 from proxy.core.context import WorkerContext
+from proxy.core.job_priority import Priority
 from proxy.dialog.inactive_records import scan_inactive_records
 from proxy.shm.dialog_table import DialogTable
 

@@ -261,9 +261,11 @@ def _put_completed_move(dialog: Dialog, relay_name: str, now_ms: int) -> bool:
 
 def add_call_quality(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:
     """Add a media relay's statistics to a call. Return False if there are none, or the CDR is being written."""
+    if not new_stats:
+        return False
     stored = dialog.media_stats
     dialog.media_stats = merge_quality_stats(stored, add_packet_counts_of_previous_relays(stored, new_stats))
-    return bool(new_stats) and not dialog.has_flag(FLAG_CDR_WRITE_STARTED)
+    return not dialog.has_flag(FLAG_CDR_WRITE_STARTED)
 
 
 def remove_media_session(dialog: Dialog, new_stats: CallQualityStatsDict) -> bool:

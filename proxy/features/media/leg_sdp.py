@@ -40,15 +40,21 @@ def session_of(tracker: DialogTracker, receiver: CallPartyReference) -> MessageE
 
 
 def _continue_session(tracker: DialogTracker, receiver: CallPartyReference, message: Message) -> Message:
-    """Return a message whose SDP is the next one in the session of `receiver` (RFC 3264 §6, §8)."""
-    sdp = extract_sdp(message)
     replies_to = PARTY_REQUEST if not message.is_request else PARTY_RESPONSE if message.method == "ACK" else b""
+    sdp = continue_sdp(tracker, receiver, extract_sdp(message), replies_to)
+    return message if sdp == extract_sdp(message) else copy_message_with_sdp(message, sdp)
+
+
+def continue_sdp(tracker: DialogTracker, receiver: CallPartyReference, sdp: bytes, replies_to: bytes) -> bytes:
+    """Return an SDP as the next one in the session of `receiver` (RFC 3264 §6, §8).
+
+    `replies_to` is the kind of the receiver's message that may have had an offer; empty if `sdp` cannot be an answer.
+    """
     dialog = tracker.get_dialog(receiver.dialog_key) if sdp else None
     if dialog is not None and has_server_sent_sdp(dialog, receiver):
         offer = replies_to and read_stream_outline(dialog, receiver, replies_to)
         sdp = fit_streams(sdp, offer or _streams_of_leg(dialog, receiver), is_answer=bool(offer))
-    sdp = rewrite_sdp_origin(tracker, receiver, sdp)
-    return message if sdp == extract_sdp(message) else copy_message_with_sdp(message, sdp)
+    return rewrite_sdp_origin(tracker, receiver, sdp)
 
 
 def on_message_from_leg(sender: Party, message: Message) -> None:

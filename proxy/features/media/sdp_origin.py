@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Final
 
 from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
@@ -27,14 +27,15 @@ MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's 
 _ORIGIN_LINE_PATTERN: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
 
 
-class _SdpOrigin(NamedTuple):
+class _SdpOrigin:
     """The o= line that a party received last, with a digest of the rest of that SDP."""
 
-    is_rewritten: bool
-    sdp_hash: bytes
-    username_and_session_id: bytes
-    version: int
-    address: bytes
+    def __init__(self, line: re.Match[bytes], sdp_hash: bytes, is_rewritten: bool) -> None:
+        self.username_and_session_id = line[1]
+        self.version = int(line[2])
+        self.address = line[3]
+        self.sdp_hash = sdp_hash
+        self.is_rewritten = is_rewritten
 
     def line(self) -> bytes:
         """Return the o= line, without its line break."""
@@ -42,22 +43,27 @@ class _SdpOrigin(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize this SDP o= line and its SDP's hash for storage in the dialog record."""
-        return b"%d%b\n%b" % (self.is_rewritten, self.sdp_hash, self.line())
+        return b"".join((b"1" if self.is_rewritten else b"0", self.sdp_hash, b"\n", self.line()))
+
+
+def _replace_line(sdp: bytes, line: re.Match[bytes], new_line: bytes) -> bytes:
+    return b"".join((sdp[: line.start()], new_line, sdp[line.end() :]))
+
+
+def _hash_without_line(sdp: bytes, line: re.Match[bytes]) -> bytes:
+    return blake2b(_replace_line(sdp, line, b""), digest_size=6).hexdigest().encode()
 
 
 def _parse_origin(sdp: bytes) -> _SdpOrigin | None:
     """Return the origin of an SDP; None if it has no valid o= line."""
-    match = _ORIGIN_LINE_PATTERN.search(sdp)
-    if match is None:
-        return None
-    digest = blake2b(sdp[: match.start()] + sdp[match.end() :], digest_size=6).hexdigest()
-    return _SdpOrigin(False, digest.encode(), match[1], int(match[2]), match[3])
+    line = _ORIGIN_LINE_PATTERN.search(sdp)
+    return None if line is None else _SdpOrigin(line, _hash_without_line(sdp, line), False)
 
 
 def _decode_origin(stored: bytes) -> _SdpOrigin | None:
-    head, _, line = stored.partition(b"\n")
-    origin = _parse_origin(line)
-    return origin and origin._replace(is_rewritten=head[:1] == b"1", sdp_hash=head[1:])
+    head, _, text = stored.partition(b"\n")
+    line = _ORIGIN_LINE_PATTERN.match(text)
+    return None if line is None else _SdpOrigin(line, head[1:], head.startswith(b"1"))
 
 
 def _party_origin_key(party: CallPartyReference) -> bytes:
@@ -76,8 +82,8 @@ def store_stream_outline(dialog: Dialog, party: CallPartyReference, name: bytes,
 
 def has_server_sent_sdp(dialog: Dialog, party: CallPartyReference) -> bool:
     """Return True if a party's SDP session no longer comes from its original peer alone."""
-    origin = _decode_origin(dialog.get_entry(SDP_ORIGINS_FIELD, _party_origin_key(party)))
-    return dialog.has_bridge_state() or (origin is not None and origin.is_rewritten)
+    is_rewritten = dialog.get_entry(SDP_ORIGINS_FIELD, _party_origin_key(party)).startswith(b"1")
+    return is_rewritten or dialog.has_bridge_state()
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
@@ -90,27 +96,34 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
 
     Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
     """
-    origin = _parse_origin(sdp)
-    dialog = None if origin is None else tracker.get_dialog(party.dialog_key)
-    if origin is None or dialog is None:
+    line = _ORIGIN_LINE_PATTERN.search(sdp)
+    dialog = None if line is None else tracker.get_dialog(party.dialog_key)
+    if line is None or dialog is None:
         return sdp
-    party_key, sent_origin = _party_origin_key(party), [origin]
+    sent_line = [line[0]]  # also if the record is not written
+    dialog.update(_put_next_origin, party, line, _hash_without_line(sdp, line), sent_line)
+    return _replace_line(sdp, line, sent_line[0])
 
-    def update(dialog: Dialog) -> bool:
-        last_origin = _last_sdp_origin(dialog, party)
-        sent_origin[0] = origin
-        if last_origin is not None and (last_origin.is_rewritten or dialog.has_bridge_state() or dialog.media_move):
-            version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
-            sent_origin[0] = last_origin._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
-        elif last_origin is None and dialog.media_move and dialog.state == DialogState.CONFIRMED:
+
+def _put_next_origin(
+    dialog: Dialog, party: CallPartyReference, line: re.Match[bytes], sdp_hash: bytes, sent_line: list[bytes]
+) -> bool:
+    """Store the origin with which a party gets the SDP that has the o= `line`, and put its line into `sent_line`."""
+    last = _last_sdp_origin(dialog, party)
+    if last is not None and (last.is_rewritten or dialog.has_bridge_state() or dialog.media_move):
+        origin = last
+        if origin.sdp_hash != sdp_hash:
+            origin.version += 1
+        origin.sdp_hash = sdp_hash
+        origin.is_rewritten = True
+    else:
+        origin = _SdpOrigin(line, sdp_hash, False)
+        if last is None and dialog.media_move and dialog.state == DialogState.CONFIRMED:
             # Another node has sent the party's last SDP, which may have had this version and other ports.
-            sent_origin[0] = origin._replace(is_rewritten=True, version=origin.version + 1)
-        return dialog.put_entry(SDP_ORIGINS_FIELD, party_key, sent_origin[0].encode())
-
-    dialog.update(update)
-    if sent_origin[0].line() == origin.line():
-        return sdp
-    return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
+            origin.version += 1
+            origin.is_rewritten = True
+    sent_line[0] = origin.line() if origin.is_rewritten else line[0]
+    return dialog.put_entry(SDP_ORIGINS_FIELD, _party_origin_key(party), origin.encode())
 
 
 def continue_origin_of(previous_sdp: bytes, sdp: bytes) -> bytes:
@@ -118,14 +131,17 @@ def continue_origin_of(previous_sdp: bytes, sdp: bytes) -> bytes:
 
     A relay starts another o= line when it has lost the session, which the server may not know yet.
     """
-    last, origin = _parse_origin(previous_sdp), _parse_origin(sdp)
-    if last is None or origin is None:
+    last_line = _ORIGIN_LINE_PATTERN.search(previous_sdp)
+    line = _ORIGIN_LINE_PATTERN.search(sdp)
+    if last_line is None or line is None:
         return sdp
-    following = last._replace(version=last.version + (last.sdp_hash != origin.sdp_hash))
-    is_same_session = (last.username_and_session_id, last.address) == (origin.username_and_session_id, origin.address)
-    if is_same_session and origin.version >= following.version:
+    following = _SdpOrigin(last_line, b"", False)
+    if _replace_line(previous_sdp, last_line, b"") != _replace_line(sdp, line, b""):
+        following.version += 1
+    is_same_session = line[1] == following.username_and_session_id and line[3] == following.address
+    if is_same_session and int(line[2]) >= following.version:
         return sdp
-    return _ORIGIN_LINE_PATTERN.sub(lambda _: following.line(), sdp, count=1)
+    return _replace_line(sdp, line, following.line())
 
 
 def is_earlier_version(sdp: bytes, latest_sdp: bytes) -> bool:
@@ -138,15 +154,16 @@ def is_earlier_version(sdp: bytes, latest_sdp: bytes) -> bool:
 
 def keep_rewriting_sdp_origin(dialog: Dialog, party: CallPartyReference) -> None:
     """Keep rewriting a party's o= lines even after the transfer state of its call has been removed."""
-
-    def update(dialog: Dialog) -> bool:
-        origin = _last_sdp_origin(dialog, party)
-        return origin is not None and dialog.put_entry(
-            SDP_ORIGINS_FIELD, _party_origin_key(party), origin._replace(is_rewritten=True).encode()
-        )
-
     store_media_relay_sdp_origins(dialog)
-    dialog.update_or_retry(update)
+    dialog.update_or_retry(_mark_as_rewritten, party)
+
+
+def _mark_as_rewritten(dialog: Dialog, party: CallPartyReference) -> bool:
+    origin = _last_sdp_origin(dialog, party)
+    if origin is None:
+        return False
+    origin.is_rewritten = True
+    return dialog.put_entry(SDP_ORIGINS_FIELD, _party_origin_key(party), origin.encode())
 
 
 def _last_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin | None:
@@ -170,18 +187,18 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
 
     This must happen before a new SDP replaces them in the media session.
     """
-    if not is_media_anchored(dialog):
-        return
-    sdp_by_tag = load_media_session(dialog).sdp_by_tag
+    if is_media_anchored(dialog):
+        dialog.update(_put_media_relay_origins)
 
-    def update(dialog: Dialog) -> bool:
-        is_changed = False
-        callees = [callee for callee in dialog.callees if callee.is_confirmed or dialog.media_move]
-        for party in [each for callee in callees for each in (callee.other, callee)]:
-            name, sent = _party_origin_key(party.reference), sdp_by_tag.get(party.other.tag)
+
+def _put_media_relay_origins(dialog: Dialog) -> bool:
+    is_changed = False
+    session = load_media_session(dialog)
+    for callee in dialog.callees:
+        for party in (callee.other, callee) if callee.is_confirmed or dialog.media_move else ():
+            name = _party_origin_key(party.reference)
+            sent = None if dialog.get_entry(SDP_ORIGINS_FIELD, name) else session.sdp_by_tag.get(party.other.tag)
             origin = None if sent is None else _parse_origin(sent.rewritten_sdp)
-            if origin is not None and not dialog.get_entry(SDP_ORIGINS_FIELD, name):
+            if origin is not None:
                 is_changed |= dialog.put_entry(SDP_ORIGINS_FIELD, name, origin.encode())
-        return is_changed
-
-    dialog.update(update)
+    return is_changed

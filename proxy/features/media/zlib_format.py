@@ -33,6 +33,10 @@ _END_OF_BLOCK: Final = 256  # the symbols above it are match lengths
 _MATCH_TABLE_HASH_BITS: Final = 11
 HASH_MULTIPLIER: Final = 2_654_435_761
 _MASK_32_BITS: Final = 0xFFFF_FFFF
+_MAX_CACHED_TEXTS: Final = 256
+_MAX_CACHED_TEXT_BYTES: Final = 16_384
+# The latest texts, by their compressed form. An offer and its answer read the session several times after each write.
+_cached_texts: dict[bytes, bytes] = {}
 
 
 def _reverse_bits(code: int, width: int) -> int:
@@ -55,14 +59,28 @@ def compress(text: bytes) -> bytes:
     """Compress the bytes `text` to the zlib format (RFC 1950)."""
     if len(text) <= MAX_UNCOMPRESSED_BYTES:
         return _append_checksum(_build_stored_block(text), text)
-    return _append_checksum(_build_compressed_block(text), text)
+    data = _append_checksum(_build_compressed_block(text), text)
+    _cache_text(data, text)
+    return data
 
 
 def decompress(data: bytes, max_bytes: int) -> bytes:
     """Decompress the zlib `data` and return at most `max_bytes` of it; raise `zlib.error` if it is invalid."""
     if not data or data.startswith(_UNCOMPRESSED_STREAM_PREFIX):
         return data[_STORED_BLOCK_HEADER_BYTES:-_CHECKSUM_BYTES]
-    return zlib.decompressobj(0).decompress(data, max_bytes)
+    text = _cached_texts.get(data)
+    if text is None or len(text) > max_bytes:
+        text = zlib.decompressobj(0).decompress(data, max_bytes)
+        if len(text) < max_bytes:
+            _cache_text(data, text)
+    return text
+
+
+def _cache_text(data: bytes, text: bytes) -> None:
+    if len(_cached_texts) >= _MAX_CACHED_TEXTS:
+        _cached_texts.clear()
+    if len(text) <= _MAX_CACHED_TEXT_BYTES:
+        _cached_texts[data] = text
 
 
 def _build_stored_block(text: bytes) -> bytearray:
@@ -96,6 +114,8 @@ def _build_compressed_block(text: bytes) -> bytearray:
             put_u32(table, slot, offset)
             max_length = min(size - offset, _MAX_MATCH_BYTES)
             if 0 < offset - match_start <= _MAX_MATCH_DISTANCE:
+                while length + 4 <= max_length and get_u32(p, match_start + length) == get_u32(p, offset + length):
+                    length += 4
                 while length < max_length and p[match_start + length] == p[offset + length]:
                     length += 1
         if length >= _MIN_MATCH_BYTES:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.call_jobs import Priority
+from proxy.core.job_priority import Priority
 from proxy.dialog.dialog import Dialog
 from proxy.features.media.move_state import NO_AUDIO_AT_RELAY, MediaMove, has_moved, put_missing_audio
 from proxy.features.media.rtp_activity import FLOWS_WITH_AUDIO, Flow
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.conversation_job import ConversationJob
-from proxy.features.media_moves.party_audio import PacketWatch, PartyAudio
+from proxy.features.media_moves.party_audio import PacketWatch, PartyAudio, only_listens_behind_nat
 from proxy.features.media_moves.remedies import Remedy, ask_to_send, finish_remedy, repeat_offer, restart_stream
 from proxy.features.media_moves.risks import Risk, find_encryption_risk
 from proxy.limits.counters import MEDIA_MOVES_WITHOUT_AUDIO
@@ -41,7 +41,7 @@ class AudioCheckJob(ConversationJob):
         """Start the check of a conversation that has just moved."""
         self._move = move
         self._risks = [find_encryption_risk(conversation, party) for party in conversation.parties]
-        has_listener = any(PartyAudio(conversation, party).only_listens_behind_nat for party in conversation.parties)
+        has_listener = any(only_listens_behind_nat(conversation, party) for party in conversation.parties)
         self._is_remedy_likely = has_listener or Risk.SDES_ROLLOVER in self._risks
         self.start(self._first_delay_s)
 

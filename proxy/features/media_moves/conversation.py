@@ -10,7 +10,7 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
 from proxy.features.media.move_state import BY_COMMAND, SESSION_LOST, MediaMove, load_move
-from proxy.features.media.session import MediaSession, PartySdp, decode_media_session
+from proxy.features.media.session import MediaSession, decode_media_session
 
 _read_session = lru_cache(maxsize=128)(decode_media_session)  # for the steps of the moves that run at a time
 
@@ -25,8 +25,10 @@ class Conversation:
     """A snapshot of a call, and of the call that is bridged to it."""
 
     def __init__(self, tracker: DialogTracker, call: Dialog) -> None:
-        partner = find_other_dialog_of_bridge(tracker, call)
+        partner = find_other_dialog_of_bridge(tracker, call) if call.has_bridge_state() else None
         self.calls = [call] if partner is None else [call, partner]
+        self._sessions: list[tuple[Dialog, MediaSession]] = []
+        self._encoded_sessions: list[bytes] = []  # from which `_sessions` was read; `Dialog.update` may change them
         self.parties = self._list_parties()
 
     @property
@@ -40,16 +42,23 @@ class Conversation:
     @property
     def sessions(self) -> list[tuple[Dialog, MediaSession]]:
         """The calls that have a session on a relay, with that session, which must not be changed."""
-        sessions = []
-        for call in self.calls:
-            session = _read_session(call.media_relay_state)
-            if session.relay_name and session.sdp_by_tag:
-                sessions.append((call, session))
-        return sessions
+        return self._list_sessions()
+
+    def _list_sessions(self) -> list[tuple[Dialog, MediaSession]]:
+        encoded_sessions = [each.media_relay_state for each in self.calls]
+        if encoded_sessions != self._encoded_sessions:
+            self._encoded_sessions = encoded_sessions
+            self._sessions = []
+            for call in self.calls:
+                session = _read_session(call.media_relay_state)
+                if session.relay_name and session.sdp_by_tag:
+                    self._sessions.append((call, session))
+        return self._sessions
 
     def _list_sessions_from(self, party: Party) -> list[tuple[Dialog, MediaSession]]:
         """Return `sessions` in the order in which a party's media passes them."""
-        return self.sessions if party.dialog is self.calls[0] else self.sessions[::-1]
+        sessions = self._list_sessions()
+        return sessions if party.dialog is self.calls[0] else sessions[::-1]
 
     def _list_parties(self) -> list[Party]:
         """Return the parties of the answered legs that have not left, or those that have early media."""
@@ -80,13 +89,15 @@ class Conversation:
     @property
     def is_emergency(self) -> bool:
         """True for an emergency call."""
-        return any(call.emergency_mark for call in self.calls)
+        return bool(self.calls[0].emergency_mark or self.calls[-1].emergency_mark)
 
     @property
     def is_established(self) -> bool:
         """False while a party is ringing, has yet to send its ACK, or is being transferred."""
-        is_settled = all(call.state == DialogState.CONFIRMED and not call.transfer_state for call in self.calls)
-        return is_settled and len(self.parties) == 2
+        for call in self.calls:
+            if call.state != DialogState.CONFIRMED or call.transfer_state:
+                return False
+        return len(self.parties) == 2
 
     def is_movable(self, move: MediaMove) -> bool:
         """Return True for an established call. Early media that has failed gets one attempt, by UPDATE."""
@@ -130,7 +141,7 @@ class Conversation:
     def sdp_before_move(self, party: Party) -> bytes:
         """Return the last SDP that a party got from a relay before any pending move; empty if none is stored."""
         session, _, peer_tag = self._find_original_session(party)
-        return session.sdp_by_tag.get(peer_tag, PartySdp()).rewritten_sdp
+        return session.sdp_by_tag[peer_tag].rewritten_sdp if peer_tag in session.sdp_by_tag else b""
 
     def find_nearest_session(self, party: Party, before_move: bool = False) -> tuple[Dialog, MediaSession, bytes]:
         """Return the call and the session to which a party sends its media, and its tag there. There must be one."""
@@ -151,4 +162,5 @@ class Conversation:
         """Return the tag that stands for a party in a call. In the bridged call, that is the tag of the link."""
         if call is party.dialog:
             return party.tag
-        return next(peer.other.tag for peer in self.parties if peer.dialog is call)
+        peer = self.parties[0] if self.parties[0].dialog is call else self.parties[-1]
+        return peer.other.tag

@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.call_jobs import Priority
 from proxy.core.client_request import STATUS_TIMEOUT
+from proxy.core.job_priority import Priority
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import load_media_session

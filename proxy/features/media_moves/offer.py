@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Final
 
 from proxy.core.async_operations import AsyncOperation
@@ -11,7 +12,7 @@ from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.fork_tracker import put_exchanged_sdp
 from proxy.features.media.bridged_media import find_transferable_legs, party_address
 from proxy.features.media.move_state import MoveState
-from proxy.features.media.receiving_leg import ReceivingLeg, produce_sdp
+from proxy.features.media.receiving_leg import ReceivingLeg, RelayHop, produce_sdp
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
 from proxy.features.uac.change import Change, Outcome, Result, Urgency
@@ -83,14 +84,12 @@ class MoveOffer(SdpPath):
 
     def to_party(self, party: Party, method: str, sdp: bytes, on_sdp: SdpCallback) -> None:
         """Pass the offer through the relays."""
+        request = wrap_sdp_in_synthetic_request(party, method, 1, sdp)
+        self._produce(request, party_address(party.dialog, party.tag), partial(self._narrow, on_sdp))
 
-        def send(offer: bytes) -> None:
-            self.sent_sdp = with_crypto_suite_of(with_codec_of(offer, self._negotiated[0]), *self._negotiated)
-            on_sdp(self.sent_sdp)
-
-        self._produce(
-            wrap_sdp_in_synthetic_request(party, method, 1, sdp), party_address(party.dialog, party.tag), send
-        )
+    def _narrow(self, on_sdp: SdpCallback, offer: bytes) -> None:
+        self.sent_sdp = with_crypto_suite_of(with_codec_of(offer, self._negotiated[0]), *self._negotiated)
+        on_sdp(self.sent_sdp)
 
     def from_party(self, party: Party, response: Message, is_answer: bool, on_sdp: SdpCallback) -> None:
         """Pass the answer through the relays."""
@@ -99,21 +98,29 @@ class MoveOffer(SdpPath):
         self._produce(response, None, on_sdp)
 
     def _produce(self, message: Message, address: Address | None, on_sdp: SdpCallback) -> None:
-        """Pass a message through one relay after the other. A dead one delays it, and the call may change meanwhile."""
         hops = self._legs.list_relay_hops(message) if self._passes_relays else []
+        self._pass_relays(hops, address, message.is_request, on_sdp, message)
 
-        def pass_on(produced: Message | None) -> None:
-            self.is_overtaken = self.has_conversation_changed(message.is_request)
-            if produced is None or self.is_overtaken:
-                on_sdp(b"")
-            elif not hops:
-                on_sdp(extract_sdp(produced))
-            else:
-                receiver = ReceivingLeg([hops.pop(0)], None if hops else address, None)
-                receiver.requires_relays = True
-                produce_sdp(self._worker, receiver, produced, pass_on)
-
-        pass_on(message)
+    def _pass_relays(
+        self,
+        hops: list[RelayHop],
+        address: Address | None,
+        is_offer: bool,
+        on_sdp: SdpCallback,
+        message: Message | None,
+    ) -> None:
+        """Pass a message through one relay after the other. A dead one delays it, and the call may change meanwhile."""
+        self.is_overtaken = self.has_conversation_changed(is_offer)
+        if message is None or self.is_overtaken:
+            on_sdp(b"")
+        elif not hops:
+            on_sdp(extract_sdp(message))
+        else:
+            receiver = ReceivingLeg(hops[:1], None if len(hops) > 1 else address, None)
+            receiver.requires_relays = True
+            produce_sdp(
+                self._worker, receiver, message, partial(self._pass_relays, hops[1:], address, is_offer, on_sdp)
+            )
 
     def has_conversation_changed(self, includes_transfers: bool) -> bool:
         """Return True if the offer has been overtaken, or with `includes_transfers` is about to be."""
@@ -136,9 +143,9 @@ class MoveOffer(SdpPath):
         """Return True if this answer differs so much from what the peer accepted `earlier` that it must be told."""
         if _renumbers_formats(earlier.sent_sdp, self.result.relayed_sdp):
             return True
-        offered, chosen, current = (
-            parse_sdp(sdp).streams for sdp in (earlier.sent_sdp, earlier.result.relayed_sdp, self.result.relayed_sdp)
-        )
+        offered = parse_sdp(earlier.sent_sdp).streams
+        chosen = parse_sdp(earlier.result.relayed_sdp).streams
+        current = parse_sdp(self.result.relayed_sdp).streams
         for old, used, new in zip(offered, chosen, current, strict=False):
             is_codec_gone = any(codec in old.codecs and codec not in new.codecs for codec in used.codecs[:1])
             if used.port and (is_codec_gone or (old.address, old.port) != (new.address, new.port)):
@@ -151,6 +158,7 @@ def _renumbers_formats(earlier_sdp: bytes, sdp: bytes) -> bool:
 
     A party may adopt the types of an offer (RFC 3264 §6.1), and its peer must then send those.
     """
-    earlier_formats, formats = (set(_RTPMAP_PATTERN.findall(each.lower())) for each in (earlier_sdp, sdp))
+    earlier_formats = set(_RTPMAP_PATTERN.findall(earlier_sdp.lower()))
+    formats = set(_RTPMAP_PATTERN.findall(sdp.lower()))
     earlier_names = {name for _, name in earlier_formats - formats}
     return any(name in earlier_names for _, name in formats - earlier_formats)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
+from typing import Final
 
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.view import Party
@@ -12,6 +14,8 @@ from proxy.features.media.rtp_activity import Flow, PartyActivity, SessionActivi
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.conversation_job import ConversationJob
 from proxy.sip.sdp import NULL_ADDRESSES, MediaStream, parse_sdp
+
+_HOLD_PATTERN: Final = re.compile(rb"=(?:sendonly|recvonly|\S+ +\S+ +(?:0\.0\.0\.0|::))")  # may match more
 
 
 class PartyAudio:
@@ -40,6 +44,12 @@ class PartyAudio:
     def suppresses_silence(self) -> bool:
         """True if the party may send nothing while it does not talk."""
         return announces_silence_suppression(self.sdp)
+
+
+def only_listens_behind_nat(conversation: Conversation, party: Party) -> bool:
+    """Return `PartyAudio.only_listens_behind_nat`, without parsing the SDPs of a call that is not on hold."""
+    sdps = conversation.sdp_from(party) + conversation.sdp_before_move(party)
+    return _HOLD_PATTERN.search(sdps) is not None and PartyAudio(conversation, party).only_listens_behind_nat
 
 
 @lru_cache(maxsize=128)

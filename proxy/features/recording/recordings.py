@@ -6,10 +6,11 @@ from functools import partial
 from typing import Final
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.core.call_jobs import CallJob, JobRunner, Priority
+from proxy.core.call_jobs import CallJob, JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
+from proxy.core.job_priority import Priority
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_RECORDED, FLAG_RECORDER_LEG
 from proxy.dialog.recording import load_recording

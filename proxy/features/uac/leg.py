@@ -27,7 +27,7 @@ from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.virtual_ip import discard_invite_silently
 from proxy.features.media.bridged_media import sdp_after_relay
-from proxy.features.media.leg_sdp import session_of
+from proxy.features.media.leg_sdp import PARTY_RESPONSE, continue_sdp
 from proxy.features.media.sdp_origin import MAX_TAG_BYTES, keep_rewriting_sdp_origin
 from proxy.features.uac.change import UNSTORED_STEP, Change, LegState, Outcome, Result, StoredStep
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback, via_branch_hash_input
@@ -36,7 +36,7 @@ from proxy.features.uac.hooks import CallObserver
 from proxy.features.uac.invitation import Invitation
 from proxy.features.uac.loopback import InternalRequestInjector
 from proxy.features.uac.remote_target import update_remote_target
-from proxy.features.uac.sdp_path import SdpPath, wrap_sdp_in_synthetic_request
+from proxy.features.uac.sdp_path import SdpPath
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import Address
@@ -135,7 +135,10 @@ class Leg:
 
     @property
     def _current(self) -> Exchange | None:
-        return next((each for each in self.legs.exchanges.get(self._key, ()) if each.state is not LegState.IDLE), None)
+        for exchange in self.legs.exchanges.get(self._key, ()):
+            if exchange.state is not LegState.IDLE:
+                return exchange
+        return None
 
     @property
     def state(self) -> LegState:
@@ -307,7 +310,7 @@ class Leg:
 
     def start_next_exchange(self) -> None:
         """Start the most urgent waiting exchange, unless one is in progress."""
-        if self._current is None and (waiting := self.legs.exchanges.get(self._key)):
+        if (waiting := self.legs.exchanges.get(self._key)) and self._current is None:
             max(waiting, key=lambda exchange: exchange.change.urgency).start()
 
     def remove_exchange(self, exchange: Exchange) -> None:
@@ -324,8 +327,7 @@ class Leg:
         party = self.party if sdp else None
         if party is None or party.is_local:
             return sdp
-        request = wrap_sdp_in_synthetic_request(party, method, 1, sdp)
-        return extract_sdp(session_of(self.legs.tracker, self.reference)(request))
+        return continue_sdp(self.legs.tracker, self.reference, sdp, PARTY_RESPONSE if method == "ACK" else b"")
 
     def apply_2xx(self, response: Message, offer: bytes) -> bool:
         """Store the session timer, the accepted offer and the Contact. Return True if the Contact has changed."""

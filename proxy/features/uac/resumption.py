@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.core.call_jobs import CallJob, Priority
+from proxy.core.call_jobs import CallJob
 from proxy.core.context import WorkerContext
+from proxy.core.job_priority import Priority
 from proxy.dialog.header import has_flag, read_state
 from proxy.dialog.optional_fields import PENDING_CANCELS_FIELD, UNFINISHED_REMEDY_FIELD
 from proxy.dialog.states import DialogState

@@ -6,7 +6,8 @@ import weakref
 import pytest
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.core.call_jobs import CallJob, Priority
+from proxy.core.call_jobs import CallJob
+from proxy.core.job_priority import Priority
 from tests.support.workers.job_loop import JobLoop
 
 

@@ -14,7 +14,14 @@ def assert_round_trip(text: bytes) -> int:
     """Check that both readers restore `text`, and return its compressed size."""
     data = compress(text)
     assert zlib.decompress(data) == decompress(data, len(text)) == text
+    assert decompress(zlib.compress(text), len(text) + 1) == text, "also without the cache"
     return len(data)
+
+
+def test_cached_text_is_cut_at_the_limit_too():
+    text = b"v=0\r\n" * 1_000
+    data = compress(text)
+    assert [decompress(data, limit) for limit in (10, 9_000, 10)] == [text[:10], text, text[:10]]
 
 
 def test_every_match_length_is_encoded():

@@ -3,7 +3,8 @@
 import pytest
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.core.call_jobs import CallJob, Priority
+from proxy.core.call_jobs import CallJob
+from proxy.core.job_priority import Priority
 from proxy.features.media.anchoring import load_media_session
 from tests.support.media.office import MOVE_REASONS
 from tests.support.workers.child_fixtures import is_readable
