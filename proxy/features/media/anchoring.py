@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -30,6 +31,8 @@ from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO
 from proxy.sip.message import Message
 
 SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
+# gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
+SdpRewriteCallback = Callable[[bytes | None], None]
 
 
 def is_media_anchored(dialog: Dialog) -> bool:
@@ -42,6 +45,10 @@ class Mover:
 
     def request_check(self, call: Dialog) -> None:
         """Have a call's relays checked, and the call moved if necessary."""
+
+    def watch_offer(self, call: Dialog, on_rewritten: SdpRewriteCallback) -> SdpRewriteCallback:
+        """Note that an offer is at the relay, until the returned callback is called in place of `on_rewritten`."""
+        return on_rewritten
 
     def check_audio(self, call: Dialog) -> None:
         """Check that both parties of a call send to its current session."""

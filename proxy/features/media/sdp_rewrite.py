@@ -15,6 +15,7 @@ from proxy.dialog.optional_fields import EARLY_MOVE_FIELD, MEDIA_NODE_FIELD, MED
 from proxy.dialog.states import DialogState
 from proxy.features.media.anchoring import (
     MediaAnchor,
+    SdpRewriteCallback,
     is_media_anchored,
     load_media_session,
     remove_media_session,
@@ -56,9 +57,7 @@ from proxy.sip.sdp import extract_sdp
 from proxy.sip.sdp_dtmf import with_dtmf_of
 from proxy.sip.sdp_streams import fit_streams
 
-# gets the new SDP; b"" if the SDP stays as it is, and None if no media relay has accepted it
-SdpRewriteCallback = Callable[[bytes | None], None]
-SDP_TO_REMOVE: Final = b"-"  # also for that callback
+SDP_TO_REMOVE: Final = b"-"  # for a `SdpRewriteCallback`
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 _DTMF_FORMAT: Final = b" telephone-event/"
 _MAX_WRITE_ATTEMPTS: Final = 8  # two seconds of retries
@@ -93,6 +92,8 @@ def rewrite_sdp(
     elif session.answerer_tag and is_overtaken_2xx(current_dialog, session, message, text):
         callback(SDP_TO_REMOVE)  # its receiver only repeats the ACK
     else:
+        if message.is_request and receiver.tag:
+            callback = media.mover.watch_offer(current_dialog, callback)
         rewrite = PendingSdpRewrite(media, current_dialog, message, text, callback, receiver)
         if session.has_branch(receiver.via_branch) and receiver.sender_tag in session.sdp_by_tag:
             rewrite.repeat_offer(session)

@@ -215,7 +215,8 @@ class MoveDecision:
         if now_ms < self._reconnect_at_ms and any(map(self.is_disconnected, conversation.parties)):
             return False
         # With `reinviting_until_ms`, the pending offer is that of an interrupted attempt.
-        if not conversation.has_pending_offer or move.reinviting_until_ms or conversation.lacks_answer:
+        is_pending = conversation.has_pending_offer and not (move.reinviting_until_ms or conversation.lacks_answer)
+        if not is_pending and not any(call.key in self._job.mover.offers_at_relay for call in conversation.calls):
             self._busy_until_ms = 0
         elif not self._busy_until_ms:
             self._busy_until_ms = now_ms + (REINVITE_TIMEOUT_MS if move.cause == BY_COMMAND else _PENDING_OFFER_WAIT_MS)

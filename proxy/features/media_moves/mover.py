@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.view import DialogView
-from proxy.features.media.anchoring import MediaAnchor, Mover
+from proxy.features.media.anchoring import MediaAnchor, Mover, SdpRewriteCallback
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, has_unfinished_remedy
 from proxy.features.media_moves.audio_check import AudioCheckJob
 from proxy.features.media_moves.conversation import Conversation, leading_key
@@ -60,6 +61,7 @@ class MediaMover(Mover, CallObserver):
         self._repeated_requests: dict[bytes, bytes] = {}  # those that arrived while a job was running
         self._known_failures: dict[bytes, int] = {}  # `_failure_count` when a job was last told to query its relays
         self._failure_count = 0
+        self.offers_at_relay: dict[bytes, int] = {}  # their number by dialog key; the record shows them only afterwards
         self._send_check_request = send_check_request
         media.mover = self
         media.worker.features[CallObservers].append(self)
@@ -92,6 +94,16 @@ class MediaMover(Mover, CallObserver):
             self._known_failures[key] = self._failure_count
             job = self._moves[key] = MoveJob(self, key, int(since_ms), is_emergency)
             job.start()
+
+    def watch_offer(self, call: Dialog, on_rewritten: SdpRewriteCallback) -> SdpRewriteCallback:
+        """Keep a move from crossing an offer that the relay has yet to rewrite."""
+        self.offers_at_relay[call.key] = self.offers_at_relay.get(call.key, 0) + 1
+        return partial(self._on_offer_rewritten, call.key, on_rewritten)
+
+    def _on_offer_rewritten(self, key: bytes, on_rewritten: SdpRewriteCallback, sdp: bytes | None) -> None:
+        if other_offers := self.offers_at_relay.pop(key, 1) - 1:
+            self.offers_at_relay[key] = other_offers
+        on_rewritten(sdp)
 
     def on_relay_failure(self) -> None:
         """Count a failure, so that each waiting commanded move queries its relay at the next check request."""

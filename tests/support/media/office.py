@@ -53,6 +53,7 @@ class Office:
         # Of RELAY_NAMES, which all lead to the one rtpengine. Their ports are closed, unless they are silent.
         self.unreachable_relays: set[str] = set()
         self.is_unreachable_relay_silent = False
+        self.delayed_command = b""  # commands that contain this are lost, so that they have to be retransmitted
         self.expected_warnings: set[str] = set()
         self.ended_calls: dict[bytes, Dialog] = {}  # as the sweep last saw them
         self.anchor_options: dict[str, object] = {}
@@ -161,6 +162,8 @@ class Office:
                         phone.receive(datagram.message)
             elif self._to_relay:
                 name, command = self._to_relay.popleft()
+                if self.delayed_command and self.delayed_command in command:
+                    continue
                 if name not in self.unreachable_relays:
                     self._client.on_datagram(self._ask_relay(command))
                 elif not self.is_unreachable_relay_silent:

@@ -346,6 +346,22 @@ def test_glare(office, reason, party, retries_itself):
 
 
 @each_party
+@pytest.mark.parametrize("reason", ["restart", "command"])
+def test_move_does_not_cross_an_offer_that_is_still_at_the_relay(office, reason, party):
+    calls = connect(office, kinds=("rtp", "rtp"))
+    before = count_invites(calls[party])
+    office.delayed_command = b"5:offer"
+    calls[party].hold(False)
+    office.start_move(reason), office.run(0.3)
+    assert count_invites(calls[party]) == before
+    office.delayed_command = b""
+    office.wait(1)
+    office.assert_connected(*calls)
+    assert not office.moves.offers_at_relay
+    assert len(finish(office, calls[0])["media"]["moves"]) == 1
+
+
+@each_party
 @pytest.mark.parametrize("is_transferred", [False, True])
 @pytest.mark.parametrize("own_request", ["move", "ping to the receiver", "ping to the sender"])
 def test_offer_that_waits_for_a_silent_relay_is_not_sent_out_of_order(office, party, is_transferred, own_request):
