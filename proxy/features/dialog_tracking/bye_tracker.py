@@ -58,8 +58,8 @@ class ByeTracker:
     def has_pending_bye(self, dialog: Dialog) -> bool:
         """Return True if a party's BYE has been forwarded and has no final response yet.
 
-        This is tracked only for calls with keepalive pings or a session timer. If those fail
-        meanwhile, the BYE must still determine the call's end time and reason.
+        This is tracked only for calls with keepalive pings, a session timer or a media relay. If a ping fails
+        meanwhile, the BYE must still determine the call's end time and reason, and no move may overtake it.
         """
         received_at = self._pending_byes.get(dialog.key)
         timeout_s = self.worker.transaction_layer.transaction_timeout_s
@@ -113,7 +113,7 @@ class ByeTracker:
 
     def _apply_bye_status(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Record a BYE's final status, and end the other leg if the call is bridged."""
-        if status >= 200 and dialog.has_flag(KEEPALIVE_FLAGS):
+        if status >= 200 and (dialog.has_flag(KEEPALIVE_FLAGS) or self._pending_byes):
             self._pending_byes.pop(dialog.key, None)
         if dialog.on_bye_response(cseq, status) and dialog.has_bridge_state():
             self.on_bridged_call_ended(dialog)

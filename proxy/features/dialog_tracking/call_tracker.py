@@ -15,6 +15,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.dialog.optional_fields import CALLEE_REASON_FIELD, CALLER_REASON_FIELD
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
@@ -176,7 +177,7 @@ class CallTracker(DialogObserver):
             # retransmission gets after a crash. CSeq 0 may need a number of its own.
             if dialog.has_bridge_state() or forwarding_state.message.cseq == 0 or _has_own_requests(dialog):
                 dialog.on_in_dialog_request(forwarding_state.message)
-            if dialog.has_flag(KEEPALIVE_FLAGS):
+            if dialog.has_flag(KEEPALIVE_FLAGS) or dialog.has_flag(FLAG_USES_MEDIA_RELAY):
                 self.byes.remember_pending_bye(dialog)
         elif method in _SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.rejects_requests_after_end:
             dialog.on_in_dialog_request(forwarding_state.message)

@@ -58,11 +58,11 @@ class AudioCheckJob(ConversationJob):
         del self._mover.audio_checks[self.key]
 
     def may_try_remedy(self) -> bool:
-        """Return False while the conversation is being transferred, moved or renegotiated."""
+        """Return False while the conversation is being transferred, moved, renegotiated or ended."""
         conversation = self.conversation
         if not conversation.is_established or conversation.move is not None or not conversation.sessions:
             return False
-        return all(session.answerer_tag for _, session in conversation.sessions)
+        return all(session.answerer_tag for _, session in conversation.sessions) and not self.is_hanging_up
 
     async def run(self) -> None:
         """Check the audio, and leave no party in the temporary state of a remedy."""

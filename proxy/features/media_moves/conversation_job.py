@@ -7,6 +7,7 @@ from typing import Final
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.call_jobs import CallJob
 from proxy.dialog.dialog import Dialog
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.relays import NgResponse
@@ -44,6 +45,11 @@ class ConversationJob(CallJob):
             return False
         self.conversation = Conversation(self.legs.tracker, call)
         return True
+
+    @property
+    def is_hanging_up(self) -> bool:
+        """True while a party's BYE awaits its response. A re-INVITE would overtake its retransmissions."""
+        return any(map(self.worker.features[CallTracker].byes.has_pending_bye, self.conversation.calls))
 
     def may_try_remedy(self) -> bool:
         """Return True if nothing else is changing the conversation, so that its packet counts can be acted on."""

@@ -162,7 +162,7 @@ class MoveDecision:
         move, conversation = job.move, job.conversation
         if not job.mover.may_reinvite(move):
             return _QUERY_INTERVAL_MS
-        if not conversation.is_movable(move):
+        if not conversation.is_movable(move) or job.is_hanging_up:
             return POLL_MS
         if self._set_deadline():
             job.store()

@@ -180,7 +180,7 @@ class MoveJob(ConversationJob):
         """
         move = self.move
         state_before = move.state
-        is_possible = self.conversation.is_movable(move)
+        is_possible = self.conversation.is_movable(move) and not self.is_hanging_up
         move.advance(MoveState.of_only(index))
         move.reinviting_until_ms = self.worker.wall_ms + REINVITE_TIMEOUT_MS if is_possible else 0
         self.store(change)
@@ -220,7 +220,9 @@ class MoveJob(ConversationJob):
     def may_try_remedy(self) -> bool:
         """Return True during the trial, unless the call has been answered, transferred or retrieved meanwhile."""
         offer = self._last_offer
-        return offer is not None and self.conversation.is_established and not offer.has_conversation_changed(True)
+        if offer is None or self.is_hanging_up:
+            return False
+        return self.conversation.is_established and not offer.has_conversation_changed(True)
 
     def _commit(self, accepted_ms: int) -> None:
         """Release the old sessions, and keep watching the audio."""

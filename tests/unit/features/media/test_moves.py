@@ -346,6 +346,19 @@ def test_glare(office, reason, party, retries_itself):
 
 
 @each_party
+@each_reason
+def test_move_does_not_overtake_a_pending_bye(office, reason, party):
+    calls = connect(office, kinds=("rtp", "rtp"))
+    receiver, received = calls[1 - party].endpoint, []
+    receiver.receive = received.append
+    before = count_invites(calls[party])
+    calls[party].hang_up()
+    office.start_move(reason), office.wait(3)
+    assert {message.method for message in received} == {"BYE"}
+    assert count_invites(calls[party]) == before
+
+
+@each_party
 @pytest.mark.parametrize("reason", ["restart", "command"])
 def test_move_does_not_cross_an_offer_that_is_still_at_the_relay(office, reason, party):
     calls = connect(office, kinds=("rtp", "rtp"))
