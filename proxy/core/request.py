@@ -107,7 +107,8 @@ class ServerRequest(PolicyRunner):
         self.stored_invite_replay: InviteCrashRecovery | None = None
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
-        self.in_dialog = len(message.to_tag) > 0
+        # A REGISTER never belongs to a dialog, but some clients copy the To tag of the challenge into it.
+        self.in_dialog = len(message.to_tag) > 0 and self.method != "REGISTER"
         self.outcome: RelayFuture | None = None
         self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
         # status to send if the policy does nothing else, e.g. no gateway

@@ -157,7 +157,7 @@ class Request(RequestEditor):
         if algorithms is not None:
             auth = auth.restrict_to(algorithms)
         as_registrar = request.method == "REGISTER" if www is None else www
-        realm_bytes = as_bytes(realm) if realm else auth.realm_for_request(request, as_registrar)
+        realm_bytes = as_bytes(realm) if realm else auth.realm_for_request(request)
         auth.challenge(request, as_registrar, realm_bytes, False)
 
     def check_source_address(self, group: int, pattern: str = "") -> AddressRow | None:

@@ -57,7 +57,7 @@ cdef class Authentication(Feature):
     cpdef Credentials find_credentials(
         self, ServerRequest request, int header, bytes realm, Uri uri
     )
-    cpdef bytes realm_for_request(self, ServerRequest request, bint as_registrar)
+    cpdef bytes realm_for_request(self, ServerRequest request)
     @cython.locals(message=Message, best=Credentials, credentials=Credentials, rank=Py_ssize_t,
                    stronger_rank=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
@@ -90,7 +90,7 @@ cdef bint _supports_only_md5(Message message) except -1
 cpdef challenge_for_credentials(
     ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user)
 @cython.locals(message=Message)
-cpdef Uri _uri_to_check_for_ownership(ServerRequest request, bint as_registrar)
+cpdef Uri _uri_to_check_for_ownership(ServerRequest request)
 cpdef _reply_auth_unavailable(ServerRequest request)
 
 @cython.locals(unescaped=bytes)

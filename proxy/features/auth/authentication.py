@@ -202,13 +202,9 @@ class Authentication(Feature):
             return False
         return self.realm_for_uri(request, uri) == realm
 
-    def realm_for_request(self, request: ServerRequest, as_registrar: bool) -> bytes:
-        """Return the digest realm in which a request is authenticated.
-
-        With `as_registrar` (401) it is the realm of the To URI, otherwise that of the
-        caller's URI.
-        """
-        return self.realm_for_uri(request, _uri_to_check_for_ownership(request, as_registrar))
+    def realm_for_request(self, request: ServerRequest) -> bytes:
+        """Return the digest realm of a request: that of To for a REGISTER, and otherwise that of the caller's URI."""
+        return self.realm_for_uri(request, _uri_to_check_for_ownership(request))
 
     def _credentials_for_realm(self, request: ServerRequest, header: int, realm: bytes) -> Credentials | None:
         """Return the request's digest credentials for `realm` that use the first of the enabled
@@ -297,7 +293,7 @@ class Authentication(Feature):
         if weaker:
             self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
-        uri = _uri_to_check_for_ownership(request, as_registrar)
+        uri = _uri_to_check_for_ownership(request)
         is_other_domain = not self.rules.realm and realm == uri.host != self.rules.default_realm
         if is_other_domain and not as_registrar and is_domain_guessed(request):  # the guess may have been wrong
             self.challenge(request, False, self.rules.default_realm, True)
@@ -564,12 +560,10 @@ def _user_part_equals(user: bytes, name: bytes) -> bool:
     return unescaped == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
-def _uri_to_check_for_ownership(request: ServerRequest, as_registrar: bool) -> Uri:
-    """Return the URI that the authenticating user must own. That is the To URI if the server acts
-    as a registrar, and otherwise the caller's URI.
-    """
+def _uri_to_check_for_ownership(request: ServerRequest) -> Uri:
+    """Return the URI that the authenticating user must own: To for a REGISTER, and otherwise the caller's URI."""
     message = request.message
-    if as_registrar:
+    if request.method == "REGISTER":
         return parse_uri(message.to_uri)
     return claimed_caller_uri(message) or anonymous_caller_uri(request)
 
@@ -583,10 +577,11 @@ def challenge_for_credentials(
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
     report a wrong password. That applies only if `check_user` is True and no `realm` is given.
     """
-    uri, domains = (_uri_to_check_for_ownership(request, as_registrar), request.worker.registrar.rules.domains)
-    if check_user and not as_registrar and not domains.is_local_host(uri.host):
+    uri, domains = (_uri_to_check_for_ownership(request), request.worker.registrar.rules.domains)
+    is_register = request.method == "REGISTER"
+    if check_user and not is_register and not domains.is_local_host(uri.host):
         uri = move_to_dialled_domain(request, uri)
-    must_be_local = check_user and not realm and request.method == "REGISTER"
+    must_be_local = check_user and not realm and is_register
     if must_be_local and not domains.is_local_host(uri.host):
         request.reject(404)
     else:
@@ -603,12 +598,13 @@ async def authorize(
 ) -> User | None:
     """Authenticate a request by digest and return its user. On failure, reply 401, 407, 403 or 503
     and return None. `as_registrar` selects 401 instead of 407. With `check_user`, the user must own
-    the request's From (or, for a registrar, To) address. A given `password` is used instead of the
+    the request's From (or, for a REGISTER, To) address. A given `password` is used instead of the
     stored one.
     """
     worker = request.worker
-    uri = _uri_to_check_for_ownership(request, as_registrar)
-    if check_user and not as_registrar and not worker.registrar.rules.domains.is_local_host(uri.host):
+    uri = _uri_to_check_for_ownership(request)
+    is_register = request.method == "REGISTER"
+    if check_user and not is_register and not worker.registrar.rules.domains.is_local_host(uri.host):
         uri = move_to_dialled_domain(request, uri)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_for_uri(request, uri)
@@ -643,12 +639,12 @@ async def authorize(
         return None
     if not is_resumed and not _accept_nonce_use(request, auth, credentials, issued_ms, as_registrar):
         return None
-    if check_user and not await _require_own_address(request, auth, user, uri, as_registrar):
+    if check_user and not await _require_own_address(request, auth, user, uri, is_register):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
-    if request.method != "REGISTER":
+    if not is_register:
         auth.consume_credentials(request, realm)
-    if check_user and not as_registrar:
+    if check_user and not is_register:
         remove_number_from_anonymous_from(request, user)
     return user
 
@@ -740,16 +736,16 @@ async def _authenticate_user(
 
 
 async def _require_own_address(
-    request: ServerRequest, auth: Authentication, user: User, uri: Uri, as_registrar: bool
+    request: ServerRequest, auth: Authentication, user: User, uri: Uri, is_register: bool
 ) -> bool:
     """Return True if `user` may send a request as `uri`, or is a PBX account, whose caller ID is corrected instead.
 
     Otherwise reject the request with 403, or with 503 if the database lookup failed, and return False.
     """
-    is_call = request.forwarding.is_invite and not request.in_dialog and not as_registrar
+    is_call = request.forwarding.is_invite and not request.in_dialog and not is_register
     received = (claimed_caller_uri(request.message) if is_call else None) or uri  # before `move_to_dialled_domain`
     # an anonymous caller has no AoR whose ownership could be checked
-    is_owner: bool | None = auth.is_uri_of_user(request, user, uri) or (not as_registrar and is_anonymous_uri(uri))
+    is_owner: bool | None = auth.is_uri_of_user(request, user, uri) or (not is_register and is_anonymous_uri(uri))
     if is_owner and received.host == uri.host and not (is_call and claims_further_number(request.message)):
         return True
     if not request.ensure_transaction():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -859,12 +860,37 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
             request.relay([target_for(b"sip:198.51.100.66:5060")])
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    call = {"uri": BOB, "to": b"sip:alice@example.com"}
+    call = {"uri": BOB, "to": BOB}
     challenge = alice.request_challenges(INVITE, **call)[0]
     alice.cseq += 1
     text = alice.build_request(INVITE, alice.authorization(challenge, INVITE, target=BOB), **call)
     (forwarded,) = [datagram.message for datagram in alice.world.deliver(text, PHONE) if datagram.to == ATTACKER]
     assert forwarded.named(b"Authorization") == []
+
+
+@pytest.mark.parametrize("www", [True, False])
+@pytest.mark.parametrize(("method", "checked"), [(b"REGISTER", "to"), (INVITE, "sender"), (b"MESSAGE", "sender")])
+@pytest.mark.parametrize("foreign", ["to", "sender"])
+def test_method_decides_which_address_the_user_must_own(tmp_path: Path, www, method, checked, foreign) -> None:
+    async def policy(request: Request) -> None:
+        if await request.authorize(www=www):
+            request.reply(486)
+
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    addresses = dict.fromkeys(("to", "sender"), b"sip:alice@example.com") | {foreign: BOB}
+    challenge = alice.request_challenges(method, **addresses)[0]
+    response = alice.send(method, alice.authorization(challenge, method), **addresses)[-1]
+    assert response.status == (403 if foreign == checked else 486)
+
+
+def test_register_with_the_to_tag_of_its_challenge_is_authenticated(world: AuthWorld, alice: Phone) -> None:
+    def send(headers: bytes) -> int:
+        alice.cseq += 1
+        text = re.sub(rb"(\nTo: [^\r]*)", rb"\1;tag=copied", alice.build_request(b"REGISTER", headers))
+        return world.deliver(text, PHONE)[-1].message.status
+
+    assert (send(b""), world.location.count) == (401, 0)
+    assert (send(alice.authorization(alice.request_challenges()[0])), world.location.count) == (200, 1)
 
 
 def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
