@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.next_hop.flows import filter_reachable_targets
+from proxy.core.privacy import is_trusted_address
 from proxy.dialog.default_cause import default_cause
 from proxy.dialog.rejection_sources import (
     REJECTED_BAD_REQUEST,
@@ -84,8 +85,13 @@ def has_unresolved_host(branch: Branch) -> bool:
 
 
 def _is_foreign(forwarding: ForwardingState) -> bool:
-    """Return True for a REGISTER to a domain that is not local, and for a call between two such domains."""
+    """Return True for a REGISTER to a domain that is not local, and for a call between two such domains.
+
+    A carrier's call does not count, because carriers address this server by its IP address.
+    """
     message, domains = forwarding.message, forwarding.worker.server_identity.domains
+    if message.method != "REGISTER" and is_trusted_address(forwarding.worker, forwarding.source):
+        return False
     uris = (message.to_uri,) if message.method == "REGISTER" else (message.request_uri, message.from_uri)
     return not any(domains.is_local_host(parse_uri(uri).host) for uri in uris)
 

@@ -35,9 +35,10 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
         raise ControlAccessDenied(
             f"{directory} belongs to another user: run this command as root or as that user"
         ) from None
-    except ShmError:  # the server is an older version without this page
+    except ShmError:  # the page does not exist yet, or not in that version
         raise SipherdError(
-            f"the running server is too old to report reload results: use `kill -HUP {pid}` and check its log"
+            "the server is still starting, or is too old to report reload results: "
+            f"try again, or use `kill -HUP {pid}` and check its log"
         ) from None
     deadline = time.monotonic() + timeout_s
     while (outcome := ReloadOutcome.read(page)).ended <= previous.begun:

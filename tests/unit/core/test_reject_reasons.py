@@ -155,6 +155,13 @@ def test_failed_limit_check_is_recorded_as_rejection_cause(check, cause, tmp_pat
     assert rejection_fields(kit) == (486, cause, "Too many calls", "proxy", "")
 
 
+@pytest.mark.parametrize(("source", "cause"), [("192.0.2.50", "policy_rejection"), ("192.0.2.9", "unknown_domain")])
+def test_carrier_that_calls_our_ip_address_has_no_unknown_domain(tmp_path, source, cause):
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nrequest.reply(404)", gateways=CARRIERS)
+    kit.request("INVITE", "sip:123@203.0.113.9", source=f"{source}:5060", caller=f"sip:456@{source}")
+    assert records(kit)[0]["cause"] == cause
+
+
 def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
     body = "request.create_dialog()\nrequest.lookup()\nrequest.reply(int(request.uri.user))"
     kit, causes = kit_with_policy(tmp_path, body), {}
