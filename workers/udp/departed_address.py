@@ -1,7 +1,8 @@
 """Recognises the sends that fail because a virtual IP has just left this machine.
 
-keepalived removes the address some milliseconds before the clusterer closes the listener. An error in that time says
-nothing about the destination, and must not fail a call that the peer is about to continue.
+keepalived removes the address some milliseconds before the clusterer closes the listener, and Pacemaker removes it
+before it stops a cold standby's server. An error in that time says nothing about the destination, and must not fail a
+call that the other node is about to continue.
 """
 
 from __future__ import annotations

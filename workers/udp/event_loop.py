@@ -450,8 +450,9 @@ class WorkerEventLoop:
         for data, address, listener, transaction in failed_entries:
             if listener not in has_departed_by_listener:
                 has_departed_by_listener[listener] = self._has_address_departed(listener)
-            if has_departed_by_listener[listener] and not address.transport:
-                continue  # like a lost packet
+            is_like_packet_loss = has_departed_by_listener[listener] and not address.transport
+            if is_like_packet_loss and self.lease_fence is not None:
+                continue  # the clusterer logs the loss of the address
             self.worker.log.warning(
                 "send failed",
                 message=data[:_MAX_MESSAGE_BYTES_IN_LOG].partition(b"\r\n")[0],
@@ -459,7 +460,7 @@ class WorkerEventLoop:
                 transport=TRANSPORT_NAMES[address.transport],
                 reason=self.describe_send_failure(address, listener),
             )
-            if transaction is not None:
+            if transaction is not None and not is_like_packet_loss:
                 try:
                     self.transaction_layer.apply_event_to_state_machine(
                         transaction, TRANSPORT_ERROR_STIMULUS, None, self.worker.now
@@ -468,11 +469,18 @@ class WorkerEventLoop:
                     self.proxy_core.log_internal_error(error)
 
     def _has_address_departed(self, listener: int) -> bool:
-        """Return True if a listener is still open, but its last send has failed because the virtual IP has left."""
-        sock = self.socket_by_listener.get(listener)
-        if sock is None or self.lease_fence is None or listener in self.lease_fence.closed_listeners:
+        """Return True if a listener is still open, but its last send has failed because the virtual IP has left.
+
+        Without a lease, as in a cold standby, only the node's single SIP address can be a virtual IP.
+        """
+        sock, listeners = self.socket_by_listener.get(listener), self.worker.server_identity.listeners
+        if sock is None:
             return False
-        return has_address_departed(self.worker.server_identity.listeners[listener].host, sock.last_send_errno)
+        if self.lease_fence is None:
+            has_one_address = len({each.host for each in listeners}) == 1
+            return has_one_address and has_address_departed(listeners[0].host, sock.last_send_errno)
+        is_open = listener not in self.lease_fence.closed_listeners
+        return is_open and has_address_departed(listeners[listener].host, sock.last_send_errno)
 
     def describe_send_failure(self, address: Address, listener: int) -> str:
         """Return a log text that explains why a message could not be sent."""

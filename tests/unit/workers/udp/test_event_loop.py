@@ -458,6 +458,18 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     assert (logged[1]["message"], logged[1]["reason"]) == (b"x" * 80, "Message too long")
 
 
+@pytest.mark.parametrize("has_departed", [False, True])
+def test_send_from_a_departed_address_fails_no_transaction_of_a_cold_standby(loop, monkeypatch, has_departed):
+    monkeypatch.setattr("workers.udp.event_loop.has_address_departed", lambda *_: has_departed)
+    sender: Any = Sender()
+    loop.socket_by_listener[0] = sender
+    loop.sockets.append(sender)
+    caller, nobody = Caller(), parse_address(b"192.0.2.9", 5060)
+    loop.transaction_layer.send_request(b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 0, caller, 0.0)
+    loop.send_queued_messages()
+    assert caller.failures == (0 if has_departed else 1)
+
+
 def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     received: list[bytes] = []
     loop.proxy_core.worker.internal_message_handlers[9] = received.append
