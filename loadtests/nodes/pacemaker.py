@@ -44,9 +44,11 @@ nodelist {{
 }}
 """
 # Both nodes boot together, so neither needs the default 20 s wait for its peer.
-BOOT_SCRIPT: Final = """
-mkdir -p /run/sipherd
+BOOT_SCRIPT: Final = f"""
+mkdir -p /run/sipherd /run/fence
 mount --bind "$disk" /run/sipherd
+cp {Path(__file__).with_name("fence_simulated")} /run/fence
+mount -t overlay fence -o lowerdir=/run/fence:/usr/sbin /usr/sbin
 cat >/var/lib/pacemaker/cib/cib.xml <<'END'
 <cib admin_epoch="0" epoch="1" num_updates="0" validate-with="pacemaker-3.0">
   <configuration>
@@ -64,6 +66,11 @@ corosync -f &
 until corosync-cfgtool -s >/dev/null; do sleep 0.1; done
 pacemakerd >/dev/null &
 """
+FENCING_REQUEST_FILE: Final = "fencing"  # on the disk of the host that fences its peer
+# In a split, the node that runs sipherd fences the other one first.
+_FENCING: Final = """primitive power stonith:fence_simulated params pcmk_host_list="node1 node2"
+property stonith-action=off priority-fencing-delay=2s
+rsc_defaults priority=1"""
 
 
 def build_corosync_config(token_ms: int) -> str:
@@ -73,7 +80,10 @@ def build_corosync_config(token_ms: int) -> str:
 
 
 def build_resources(binary: Path, moves_sipherd: bool) -> str:
-    """Return the shipped resource configuration, with the hosts' paths and longer timeouts."""
+    """Return the shipped resource configuration, with the hosts' paths and longer timeouts.
+
+    A cold standby gets the fencing that docs/ha-shared-database.md asks for.
+    """
     text = (PROJECT_ROOT / "conf/failover" / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")).read_text()
     server = f"params binary={binary} config=/run/sipherd/sipherd.toml user=root log=/run/sipherd/sipherd.log"
     for shipped, replacement in (
@@ -84,4 +94,6 @@ def build_resources(binary: Path, moves_sipherd: bool) -> str:
     ):
         assert shipped in text, shipped
         text = text.replace(shipped, replacement)
+    if moves_sipherd:
+        text = text.replace("property stonith-enabled=false\nrsc_defaults", _FENCING)
     return text

@@ -28,6 +28,7 @@ from loadtests.reliability.ledger.cdr_audit import Cdr
 MANAGERS: Final = ("keepalived", "pacemaker")
 _BINARY: Final = Path(sys.executable).parent / "sipherd"
 _PROBE_INTERVAL_S: Final = 0.02
+_FENCING_POLL_INTERVAL_S: Final = 0.1
 _MAX_STEADY_GAP_S: Final = 0.3
 _STEADY_S: Final = 3.0  # an outage is over after this long without a gap
 _SPLIT_BRAIN_S: Final = 10.0
@@ -90,10 +91,20 @@ class HostDeployment(ProcessDeployment):
         self._ip(PHONES_NAMESPACE, f"route replace {self.layout.sip_ips[place]} dev br0")
 
     async def start_all(self, nodes: object) -> None:
+        self._fence_on_request()
         await self.run_in_thread("the hosts to serve", self._boot_hosts, 3 * START_TIMEOUT_S)
         await Sleep(2)
         self.serving[:] = [holders[0] for holders in await self.run_in_thread("the addresses", self._find_holders)]
         self._healthy_nodes = set(self.serving if self.layout.is_cold else self.hosts)
+
+    def _fence_on_request(self) -> None:
+        """Act as the power switch of Pacemaker's fence agent."""
+        for number, node in self.nodes.items():
+            if (request := node.directory / pacemaker.FENCING_REQUEST_FILE).exists():
+                for peer in set(self.layout.site_of(number)) - {number}:
+                    self.power_off(peer)
+                request.unlink()
+        self.scheduler.call_later(_FENCING_POLL_INTERVAL_S, self._fence_on_request)
 
     def _boot_hosts(self) -> None:
         def is_up() -> bool:
@@ -197,8 +208,6 @@ async def _heal_split(deployment: HostDeployment) -> None:
     await Sleep(_SPLIT_BRAIN_S)
     await expect("the outage to end", lambda: deployment.probes[-1].is_steady, 60)
     await deployment.find_serving_node()
-    if deployment.layout.is_cold:  # without a cluster link, only a ping shows that the other node has seen a BYE
-        await Sleep(deployment.layout.ping_interval_s + _SPLIT_BRAIN_S)
 
 
 async def _rejoin(deployment: HostDeployment) -> None:
