@@ -45,6 +45,8 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "trunk": 283_000,
         "tcp-refresh": 32_600,
     }
+if IS_FULL_SIZE and shutil.which("rtpengine"):
+    INSTRUCTION_LIMITS["moved-call"] = 4_080_000
 
 
 # For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
