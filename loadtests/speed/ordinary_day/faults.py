@@ -34,6 +34,7 @@ from loadtests.speed.ordinary_day.steady_state import isolate_network, reach_ste
 
 _BASELINE_S: Final = 10
 _MAX_RECOVERY_S: Final = 3
+_RATE_WITHOUT_GAPS: Final = 20  # with fewer calls per second, a second may have no measured INVITE
 _TAKEOVER_TIMEOUT_S: Final = 30
 _MOVE_STATISTICS: Final = {
     "started": "sipherd:media_moves_started",
@@ -69,6 +70,11 @@ def _count_cdrs(provider: PairProvider) -> Counter[str]:
     paths = [server.directory / "cdr.jsonl" for server in (provider.server, provider.standby)]
     lines = [line for path in paths if path.exists() for line in path.read_text().split("\n")[:-1]]
     return Counter(json.loads(line)["call_id"] for line in lines)
+
+
+def _is_slow(p99_ms: float, usual_p99_ms: float, rate: float) -> bool:
+    """Return True if a second's INVITEs took too long, or if none arrived although some should have."""
+    return p99_ms > 2 * usual_p99_ms if p99_ms else rate >= _RATE_WITHOUT_GAPS
 
 
 def _list_problems(report: LoadTestJsonReport, provider: PairProvider, server: Sipherd) -> Iterator[str]:
@@ -113,7 +119,7 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
             name: samples[-1][0][name] - before[name] for name in ("failed", "reinvites")
         }
         report["p99_ms_by_second"] = delays = [phones["p99_ms"] for phones, _ in samples]
-        slow_seconds = [second for second, ms in enumerate(delays, 1) if not 0 < ms <= 2 * before["p99_ms"]]
+        slow_seconds = [second for second, ms in enumerate(delays, 1) if _is_slow(ms, before["p99_ms"], args.rate)]
         report["usual_delay_after_s"] = max(slow_seconds, default=0)
         report["moved_by_second"] = [moved for _, moved in samples]
         report["problems"] = [*_list_problems(report, provider, server)]

@@ -3,7 +3,8 @@
     python -m loadtests.speed.ordinary_day.single_processes --rates 50,200
 
 A pair runs the ordinary day once for each of two call rates. The result extends the straight line through a process's
-two CPU times, so it assumes that a further call costs the same at any rate.
+two CPU times, so it assumes that a further call costs the same at any rate. Choose a multiple of 30 for
+--seconds, because after a short ramp the calls are all pinged at about the same time.
 
 Exit status: 1 if the pair has not done all its work.
 """
