@@ -57,6 +57,15 @@ class SteadyClock:
         """
         return self._read_header_word(HEADER_OFFSET_OF_STEADY_CLOCK_BASE)
 
+    @property
+    def saved_step_ms(self) -> int:
+        """The clock step as of the last `save_system_clock_adjustment`."""
+        return self._read_header_word(_HEADER_OFFSET_OF_LAST_CLOCK_STEP)
+
+    def note_step_while_stopped(self, step_ms: int) -> None:
+        """Add a step that the system clock has made while the server was stopped. Call this before `start`."""
+        self._write_header_word(_HEADER_OFFSET_OF_LAST_CLOCK_STEP, self.saved_step_ms + step_ms)
+
     def start(self, wall_ms: int, monotonic_ms: int) -> None:
         """Start this clock, which measures call durations, when the server starts.
 

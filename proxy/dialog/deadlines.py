@@ -165,6 +165,8 @@ def due_keepalive_method(party: Party, now: int, intervals: DialogTimerSettings)
 
 def _is_round_due(call: DialogView, now: int, interval_s: int) -> bool:
     answered_at = call.answered_ms // 1000
+    if now < answered_at:  # the clock has been set back
+        return True
     return now - answered_at >= interval_s and now - (now - answered_at) % interval_s >= call.next_check_at
 
 
@@ -210,7 +212,7 @@ def next_dialog_timer_deadline(record: DialogView, now: int, timer_settings: Dia
 
 
 def _next_round_time(record: DialogView, now: int, interval_s: int) -> int:
-    answered_at = record.answered_ms // 1000
+    answered_at = min(record.answered_ms // 1000, now)  # the clock may have been set back
     return answered_at + ((now - answered_at) // interval_s + 1) * interval_s
 
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from proxy.dialog.clock_steps import SteadyClock, decode_clock_step, encode_clock_step, read_system_clock_jump_ms
 from proxy.dialog.decoded import decode_numbers
+from proxy.dialog.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
 from proxy.dialog.view import DialogView
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
@@ -19,6 +21,7 @@ _START_OFFSET: Final = _RUNNING_AT_OFFSET + 8
 _END_OFFSET: Final = _RUNNING_AT_OFFSET + 16
 _LOST_SETUPS_OFFSET: Final = _RUNNING_AT_OFFSET + 24
 _PEERS_HEARD_OFFSET: Final = _RUNNING_AT_OFFSET + 32
+_START_STEP_OFFSET: Final = _RUNNING_AT_OFFSET + 40  # the clock step at the start, signed
 _UNVERIFIED_MARK: Final = b" unverified"  # follows the number in a call's `last_seen`
 _MIN_OUTAGE_MS: Final = 10_000  # the parties retransmit through a shorter one
 _TRANSACTION_TIMEOUT_MS: Final = 32_000
@@ -59,8 +62,11 @@ class Outage:
         return heard_ms if heard_ms > now_ms - _VERIFICATION_MS else 0
 
     def on_server_start(self, now_ms: int) -> None:
-        """Record the time since this node last ran as an outage."""
+        """Record the time since this node last ran as an outage, or as a step of the clock if it is negative."""
         running_at = self._arena.u64(_RUNNING_AT_OFFSET)
+        if now_ms < running_at and self._table.count:
+            SteadyClock(self._table).note_step_while_stopped(now_ms - running_at)
+            self.note_running(now_ms)
         if 0 < running_at <= now_ms - _MIN_OUTAGE_MS:
             self.record(running_at, now_ms)
         if 0 < running_at <= now_ms - _TRANSACTION_TIMEOUT_MS:
@@ -83,7 +89,10 @@ class Outage:
 
     def record(self, attended_ms: int, now_ms: int) -> None:
         """Store that an outage ends now, and that it did not begin before `attended_ms`."""
-        self._arena.put_u64(_START_OFFSET, max(attended_ms, self._arena.u64(_START_OFFSET)))
+        if attended_ms > self._arena.u64(_START_OFFSET):
+            step = encode_clock_step(SteadyClock(self._table).saved_step_ms)
+            self._arena.put_u64(_START_STEP_OFFSET, int.from_bytes(step, "little"))
+            self._arena.put_u64(_START_OFFSET, attended_ms)
         self._arena.put_u64(_END_OFFSET, now_ms)
 
     def on_peer_running_since(self, started_ms: int) -> None:
@@ -115,11 +124,18 @@ class Outage:
         seen_ms = decode_numbers(call.last_seen, 1)[0]
         if _is_marked_unverified(call):
             return seen_ms
-        return max(seen_ms, self._arena.u64(_START_OFFSET) - call.answered_ms)
+        return max(seen_ms, self._read_start_ms(call) - call.answered_ms)
+
+    def _read_start_ms(self, call: DialogView) -> int:
+        """Return when the outage began, by the clock as it was set when the call was answered."""
+        start_ms = self._arena.u64(_START_OFFSET)
+        start_step_ms = decode_clock_step(self._arena.u64(_START_STEP_OFFSET).to_bytes(8, "little"))
+        answer_step_ms = read_system_clock_jump_ms(call.encoded_record, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+        return start_ms and start_ms - start_step_ms + answer_step_ms
 
     def mark_unverified(self, call: DialogView) -> bool:
         """Store in an unverified call for how long it was up before this outage. Return False if nothing changes."""
-        return self.is_unverified(call) and mark_unattended(call, self._arena.u64(_START_OFFSET))
+        return self.is_unverified(call) and mark_unattended(call, self._read_start_ms(call))
 
 
 def mark_unattended(call: DialogView, since_ms: int) -> bool:

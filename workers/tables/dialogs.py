@@ -57,8 +57,8 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
     table.arena.cache_as_single_pages()
     table.reseed_dialog_id_generator(int(time.time()))
     table.set_opensips_hash_size(opensips_hash_size(settings))
-    SteadyClock(table).start(wall_ms(), monotonic_ms())
     Outage(table).on_server_start(wall_ms())
+    SteadyClock(table).start(wall_ms(), monotonic_ms())
     if context.config.cluster.is_clustering_enabled and not context.config.do_peers_receive_calls:
         Outage(table).on_start_without_calls(wall_ms())
     return table

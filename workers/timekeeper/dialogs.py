@@ -16,6 +16,7 @@ from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_settings_from_config
 from workers.timekeeper.cdr_file import CdrFile
+from workers.timekeeper.clock_step_check import ClockStepCheck
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.media_watch import MediaWatch
@@ -54,6 +55,7 @@ class DialogMaintenance:
         self._answered_call_reporter: AnsweredCallReporter | None = None
         if self._dialog_tracker is not None:
             self._outage_check = OutageCheck(process_context, self._dialog_tracker)
+            self._clock_step_check = ClockStepCheck(process_context, self._dialog_tracker)
             self._media_watch = MediaWatch(process_context, self._dialog_tracker)
             self._sweep_schedule = ExpirySweepSchedule(process_context, self._dialog_tracker.store.table)
         if self._dialog_tracker is not None and history is not None:
@@ -109,6 +111,7 @@ class DialogMaintenance:
         self._process_context.heartbeat_and_yield_cpu()
         if self._outage_check.is_table_outdated(now):
             return
+        self._clock_step_check.tick()
         self._outage_check.tick(wall_ms)
         self._check_sharing_tags(now)
         is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)

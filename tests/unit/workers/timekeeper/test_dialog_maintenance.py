@@ -15,9 +15,12 @@ import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.call_detail import build_cdr, format_cdr
+from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.deadlines import OPTIONS_PING_FLAGS, due_keepalive_method
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.intervals import BYE_RECHECK_INTERVAL_S, MEDIA_RELEASE_TIMEOUT_S, DialogTimerSettings
 from proxy.dialog.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
+from proxy.dialog.outage import Outage
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
@@ -122,6 +125,48 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
     (logged,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
     assert ("price" in logged, "secret" in logged, node.worker_messages()) == (True, False, [])
+
+
+def start_pinged_call(node: Node) -> Dialog:
+    SteadyClock(node.table).start(NOW * 1_000 + 1_000, 1_000)
+    call = node.call()
+    assert call.update(add_flags, OPTIONS_PING_FLAGS)
+    call.select_sender(call.callees[0].tag, True)
+    call.on_ack()
+    node.tick(1)
+    return call
+
+
+@pytest.mark.parametrize("step_s", [3_600, -3_600])
+def test_clock_step_ends_no_ringing_call_and_suspends_no_ping(node, step_s):
+    pinged, ringing = start_pinged_call(node), node.tracker.create(invite(3), b"s:1")
+    now = NOW + step_s + 2
+    node.timekeeper.tick(2.0, now * 1_000)
+    assert (ringing.reload(), ringing.is_live, pinged.reload()) == (True, True, True)
+    assert ringing.next_check_at == now + node.tracker.store.rules.setup_timeout_s
+    assert pinged.next_check_at <= now + 30
+    assert due_keepalive_method(pinged.callees[0], now + 30, DialogTimerSettings()) == "OPTIONS"
+
+
+def test_call_that_spans_a_step_back_during_a_stop_is_pinged_and_billed(node):
+    call, now = start_pinged_call(node), NOW - 3_600
+    node.tick(10)
+    Outage(node.table).on_server_start(now * 1_000)
+    SteadyClock(node.table).start(now * 1_000, 20_000)
+    node.timekeeper = DialogMaintenance(node.context)
+    node.timekeeper.tick(20.0, now * 1_000)
+    assert (call.reload(), call.next_check_at) == (True, now + 30)
+    node.tracker.store.set_time((now + 7) * 1_000, 27.0)
+    assert call.on_bye_response(2, 200)
+    node.timekeeper.tick(40.0, (now + 20) * 1_000)
+    assert orjson.loads(node.context.config.dialog.cdr_file.read_bytes())["duration"] == 17
+
+
+def test_clock_step_before_an_outage_is_not_billed(node):
+    call, outage = start_pinged_call(node), Outage(node.table)
+    node.timekeeper.tick(8.0, (NOW + 3_608) * 1_000)
+    outage.on_server_start((NOW + 3_700) * 1_000)
+    assert outage.seen_after_answer_ms(call) == 8_000
 
 
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
