@@ -50,7 +50,9 @@ async def register_everywhere(case: Case, uses_outbound: bool) -> None:
         phone.server = server
         await case.register(phone)
     await case.checkpoint()
-    await _expect_keepalive(phone, case.carrier(0).server)
+    # Nodes that share their bindings have one for this Contact, and calls pass the node of its last REGISTER.
+    has_one_binding = case.deployment.layout.has_own_addresses and not uses_outbound
+    await _expect_keepalive(phone, phone.server if has_one_binding else case.carrier(0).server)
     await case.talk(*await case.connect(case.carrier(0), phone))
     if phone.incoming_calls:
         raise Failure("the phone rang twice")

@@ -24,7 +24,9 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.view import Party
 from proxy.features.b2bua.bridged_calls import BridgedCalls
+from proxy.features.home_nodes.operations import is_tracked_elsewhere
 from proxy.features.media.bridged_media import has_media_relay, sdp_after_relay
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.media.sdp_origin import keep_rewriting_sdp_origin
@@ -56,15 +58,20 @@ def find_consultation_call(
     return None if found and refer_dialog is not None and refer_dialog.key == found[0].dialog_key else found
 
 
+def find_replaced_party(bridged_calls: BridgedCalls, replaces: bytes) -> Party | None:
+    """Return the party whose tag is the to-tag of a Replaces value; None if the table has no such call."""
+    identifiers = decrypt_and_parse_replaces_header(bridged_calls.worker.branch_and_route_signer, replaces)
+    return bridged_calls.dialog_tracker.find_party_by_tags(*identifiers)
+
+
 def find_call_of_transferor(
     bridged_calls: BridgedCalls, replaces: bytes, contact: bytes
 ) -> tuple[CallPartyReference, Dialog] | None:
-    """Return the party with this Contact in the call that a Replaces value names, and the call's record."""
-    call_id, to_tag, from_tag = decrypt_and_parse_replaces_header(
-        bridged_calls.worker.branch_and_route_signer, replaces
-    )
-    party = bridged_calls.dialog_tracker.find_party_by_tags(call_id, to_tag, from_tag)
+    """Return the party with this Contact in the local call that a Replaces value names, and the call's record."""
+    party = find_replaced_party(bridged_calls, replaces)
     if party is None or party.state == DialogState.DELETED or party.dialog.bridge_state or party.dialog.transfer_state:
+        return None
+    if is_tracked_elsewhere(bridged_calls.worker, party.dialog):
         return None
     for each in (party, party.other) if party.is_caller else (party.other, party):
         if normalize_contact(each.contact) == normalize_contact(contact):

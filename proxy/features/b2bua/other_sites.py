@@ -12,7 +12,11 @@ from typing import Any, Final
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.features.b2bua.attended_transfer import cancel_ringing_consultation_call, find_call_of_transferor
+from proxy.features.b2bua.attended_transfer import (
+    cancel_ringing_consultation_call,
+    find_call_of_transferor,
+    find_replaced_party,
+)
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.parking import answer_replacing_call, answer_retrieving_call, find_parked_call
 from proxy.features.b2bua.refer_handler import INVITE_DELAY_AFTER_CANCEL_S
@@ -34,7 +38,12 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
     router, replaces = invite.worker.features.get(RegistrarNodeRouter), invite.message.header(REPLACES)
     if router is None or not replaces:
         return False
-    for home in sorted(set(router.peer_addresses.values())):
+    replica = find_replaced_party(invite.worker.features[BridgeManager], replaces)
+    known_home = b"" if replica is None else operations.find_home_of_replica(invite.worker, replica.dialog)
+    hiding_state = invite.forwarding.topology_hiding_state
+    if known_home:
+        operations.mask_call_id(invite)
+    for home in [known_home] if known_home else sorted(set(router.peer_addresses.values())):
         outcome = await operations.relay_operation(invite, home, operations.JOIN, replaces, remote_target(refer))
         if invite.fork is None or invite.final_status or invite.cancelled:
             return True
@@ -43,6 +52,7 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
             invite.forwarding.header_changes().remove(b"Replaces")
             await invite.pause(INVITE_DELAY_AFTER_CANCEL_S)
             break
+    invite.forwarding.topology_hiding_state = hiding_state
     return False
 
 
@@ -62,7 +72,8 @@ async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transfer
 
 async def _on_retrieve(request: ProxyRequest, user: bytes, slot: bytes) -> None:
     request.forwarding.authenticated_caller = user
-    if (call := find_parked_call(request.worker.features[BridgeManager], slot)) is None:
+    call = find_parked_call(request.worker.features[BridgeManager], slot)
+    if call is None or operations.is_tracked_elsewhere(request.worker, call):
         request.failure_cause = causes.NO_SUCH_CALL
         request.reply(480)
     else:

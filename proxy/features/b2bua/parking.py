@@ -30,7 +30,13 @@ from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import store_caller_id_headers
-from proxy.features.home_nodes.operations import RETRIEVE, relay_to_counting_site
+from proxy.features.home_nodes.operations import (
+    RETRIEVE,
+    find_home_of_replica,
+    mask_call_id,
+    relay_operation,
+    relay_to_counting_site,
+)
 from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.media.bridged_media import has_media_relay
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
@@ -105,6 +111,10 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     parked_call = find_parked_call(bridged_calls, slot)
     if parked_call is None:
         return relay_to_counting_site(request, RETRIEVE, PARKED_CALLS_PROFILE, slot)
+    if home := find_home_of_replica(request.worker, parked_call):
+        mask_call_id(request)
+        relay_operation(request, home, RETRIEVE, slot)
+        return True
     if parked_call.key == dialog_key(message.call_id, message.from_tag):
         # the slot holds this same call because its INVITE is rerun after a crash
         return False
@@ -171,7 +181,7 @@ def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
 def find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the dialog of the call that is parked in a slot, or None.
 
-    A call that is already being retrieved, or that belongs to a node with another address, is not returned.
+    A call that is already being retrieved, or that belongs to a node with an unknown address, is not returned.
     """
     store = bridged_calls.dialog_tracker.store
     key = store.profiles.make_table_key(PARKED_CALLS_PROFILE, slot)
@@ -180,7 +190,8 @@ def find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | None
             dialog = bridged_calls.load_dialog(name)
             if dialog is None or not dialog.is_live:
                 continue
-            if not (store.rules.is_anycast_cluster or dialog.is_owned()):
+            is_local = store.rules.is_anycast_cluster or dialog.is_owned()
+            if not is_local and not find_home_of_replica(bridged_calls.worker, dialog):
                 continue
             parking_state = dialog.parking
             if parking_state is None or parking_state.slot != slot:

@@ -198,7 +198,7 @@ class RegistrarNodeRouter(Feature):
         return target
 
     def target_for_operation(
-        self, message: Message, uri: bytes, home_address: bytes, name: bytes, arguments: list[bytes]
+        self, message: CallIdentity, uri: bytes, home_address: bytes, name: bytes, arguments: list[bytes]
     ) -> Target:
         """Return a target that makes another site pass the request to its handler in `operations`."""
         target, parameter = target_for(uri), b".".join([b";op=" + name, *[x.hex().encode() for x in arguments]])

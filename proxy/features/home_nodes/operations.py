@@ -2,15 +2,50 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
+from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
+from proxy.features.topology_hiding.call_ids import external_call_id
+from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
 
 RETRIEVE: Final = b"retrieve"
 PICK_UP: Final = b"pickup"
 JOIN: Final = b"join"
+
+
+class _SentIdentity(NamedTuple):
+    call_id: bytes
+    from_tag: bytes
+
+
+def is_tracked_elsewhere(worker: WorkerContext, call: Dialog) -> bool:
+    """Return True for the replica of a call whose messages go to another node's address.
+
+    Writing to it would make this node responsible for its pings and its CDR.
+    """
+    if call.store.rules.is_anycast_cluster or call.is_owned():
+        return False
+    return call.caller.socket not in worker.server_identity.listener_by_socket
+
+
+def find_home_of_replica(worker: WorkerContext, call: Dialog) -> bytes:
+    """Return the address of the node that tracks a call elsewhere; empty if it is unknown or this node's own."""
+    router = worker.features.get(RegistrarNodeRouter)
+    is_remote = router is not None and is_tracked_elsewhere(worker, call)
+    return router.peer_addresses.get(call.owner_node, b"") if router is not None and is_remote else b""
+
+
+def mask_call_id(request: ProxyRequest) -> None:
+    """Give an INVITE another Call-ID for a node that shares the dialog table, so that each has its own record."""
+    state = request.forwarding.topology_hiding_state
+    if state is None or not state.call_id_prefix:
+        flags = b"" if state is None else state.flags
+        request.forwarding.topology_hiding_state = TopologyHidingState(flags, MASKED_CALL_ID_PREFIX)
 
 
 def relay_operation(request: ProxyRequest, home_address: bytes, name: bytes, *arguments: bytes) -> RelayFuture:
@@ -18,9 +53,11 @@ def relay_operation(request: ProxyRequest, home_address: bytes, name: bytes, *ar
     router, forwarding = request.worker.features[RegistrarNodeRouter], request.forwarding
     user = request.forwarded_by.aor if request.forwarded_by else forwarding.authenticated_caller
     request.record_route()
-    target = router.target_for_operation(
-        request.message, forwarding.request_uri, home_address, name, [user, *arguments]
-    )
+    message, hiding_state = request.message, forwarding.topology_hiding_state
+    prefix = b"" if hiding_state is None else hiding_state.call_id_prefix
+    call_id = external_call_id(request.worker.branch_and_route_signer, prefix, message.call_id, message.from_tag)
+    identity = _SentIdentity(call_id, message.from_tag)
+    target = router.target_for_operation(identity, forwarding.request_uri, home_address, name, [user, *arguments])
     return request.relay([target])
 
 

@@ -31,7 +31,7 @@ from proxy.dialog.view import DialogView
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
-from proxy.features.home_nodes.operations import PICK_UP, relay_to_counting_site
+from proxy.features.home_nodes.operations import PICK_UP, find_home_of_replica, relay_operation, relay_to_counting_site
 from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.profiles import MEDIA_PROFILES, profile_of_sdp
@@ -93,6 +93,10 @@ async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: byte
     if _needs_bridge(request, call, is_caller_registered=phone is not None):
         _send_to_ringing_call(request, call, pickup_aor, b"", b"", b"")
         await worker.features[CallTracker].bridged_calls.retrieve_picked_up_call(request, call.key)
+        return True
+    dialog = None if phone is not None else worker.features[CallTracker].dialog_tracker.get_dialog(call.key)
+    if dialog is not None and not request.is_from_peer_node and (home := find_home_of_replica(worker, dialog)):
+        relay_operation(request, home, PICK_UP, aor)  # only that node has the caller's INVITE
         return True
     if phone is None:
         await _pick_up_by_forking_invite(request, call, b"sip:" + pickup_aor if pickup_aor else b"")
