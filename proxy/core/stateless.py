@@ -91,7 +91,7 @@ def handle_unmatched_response(worker: WorkerContext, message: Message, source: A
         next_via = parse_via(vias[1])
         address, origin = response_destination(top_via, next_via)
         if observer is not None:
-            if len(vias) == 2 and message.status < 300 and observer.on_unmatched_response(message):
+            if message.status < 300 and observer.on_unmatched_response(message):
                 return b""  # the request was an initial INVITE of this server
             message = observer.restore_cseq_and_dialog_ids(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.

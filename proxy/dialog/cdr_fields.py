@@ -59,7 +59,8 @@ class CallDetailRecord(TypedDict):
     phrase: str
     """The reason phrase of the rejection; empty if the call was answered."""
     gateways: str
-    """The names of the gateways that were tried, separated by spaces. The last one accepted or rejected the call."""
+    """The names of the gateways that were tried, separated by spaces. The last one accepted or rejected the call,
+    unless a phone answered it."""
     number: str
     """The called number as it was sent on; empty if the callee is a registered phone."""
     profiles: list[Any]

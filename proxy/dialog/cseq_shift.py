@@ -13,6 +13,7 @@ Every worker thus shifts a request, and its retransmissions, by the same amount.
 
 from __future__ import annotations
 
+from proxy.dialog.cseq_gap import skip_uncertain_cseqs
 from proxy.dialog.view import Party
 from proxy.limits.bounds import MAX_CSEQ
 
@@ -32,7 +33,9 @@ def cseq_before_forwarding(recipient: Party, sent_cseq: int) -> int:
     if own == 0:
         return sent_cseq
     base, prior_shift = recipient.shift_base, recipient.prior_shift
-    return sent_cseq - (own - base if sent_cseq > own else prior_shift)
+    if sent_cseq > own:
+        return sent_cseq - (own - base)
+    return sent_cseq - prior_shift if sent_cseq >= prior_shift else sent_cseq
 
 
 def last_sent_cseq(recipient: Party) -> int:
@@ -76,6 +79,9 @@ def allocate_cseq(recipient: Party, resent_cseq: int = 0) -> int:
     if own == 0 or received > base:
         shift = own - base if own else 0
         own, base = received + shift, received
+    store = getattr(recipient.dialog, "store", None)  # a snapshot has none
+    if store is not None and store.may_lack_peer_changes():
+        own = skip_uncertain_cseqs(recipient, own)
     if own >= MAX_CSEQ:
         return 0
     recipient.own_cseq, recipient.shift_base = own + 1, base

@@ -36,6 +36,26 @@ def is_witness(party: Party) -> bool:
     return Outage(party.dialog.store.table).is_unverified(party.dialog)
 
 
+def is_sign_of_life(party: Party) -> bool:
+    """Return True if a party's response to a ping shows that the call is still billed.
+
+    Just after an outage one phone is not enough, because the other may have hung up. `OutageProbe` asks both.
+    """
+    if not is_witness(party):
+        return False
+    store = party.dialog.store
+    return party.is_gateway() or not Outage(store.table).is_recent(store.wall_ms)
+
+
+def end_at_outage(recipient: Party) -> bool:
+    """End a call at the outage in which it was lost, as a 481 to the other party's BYE shows. This is a change."""
+    call = recipient.dialog
+    has_ended_unseen = not call.is_live and is_witness(recipient) and Outage(call.store.table).is_unverified(call)
+    if has_ended_unseen:
+        move_end_to_last_seen(recipient)
+    return has_ended_unseen
+
+
 def store_last_seen(dialog: Dialog) -> None:
     """Record that the gateway still has the call."""
     dialog.update_or_retry(type(dialog).put_optional_field, LAST_SEEN_FIELD, b"%d" % _ms_since_answer(dialog))

@@ -20,6 +20,7 @@ class MergeRule(Enum):
     WITH_ANSWER_TIME = 4  # if the call gets the loser's answer time
     WITH_END_TIME = 5  # if the call ends by a BYE that only the loser has seen
     EITHER = 6  # if only the loser has it
+    WITH_MOVE = 7  # if both have seen the 2xx, and only the loser has moved the media; so do those of `WITH_SDP_ANSWER`
 
 
 MERGE_RULE_BY_FIELD: Final[dict[bytes, MergeRule]] = {}
@@ -88,11 +89,12 @@ CALLEE_CALL_ID_FIELD: Final = _declare(b"call_id")  # the Call-ID that callees s
 LAST_REINVITE_FIELD: Final = _declare(b"asked")  # the last re-INVITE, in B2BUA mode
 SESSION_TIMERS_FIELD: Final = _declare(b"timers")  # those of both legs (see `SessionTimer`)
 AGREED_TIMER_FIELD: Final = _declare(b"se")  # see `AgreedTimer`
-SDP_ORIGINS_FIELD: Final = _declare(b"origins")  # the o= line that was last sent to each party
+SDP_ORIGINS_FIELD: Final = _declare(b"origins", MergeRule.WITH_MOVE)  # the o= line that was last sent to each party
 # for each party, the CSeq of this server's last re-INVITE without SDP, whose 2xx needs an answer in the ACK
 SOLICITED_OFFERS_FIELD: Final = _declare(b"solicited")
 # the CSeq and SDP of the ACKs that another worker or node could not derive from a retransmitted 2xx
 OWN_ACKS_FIELD: Final = _declare(b"acks")
+CSEQ_GAPS_FIELD: Final = _declare(b"gaps")  # see cseq_gap.py
 DEPENDENT_LEGS_FIELD: Final = _declare(b"legs")  # the keys of the calls that end with this one
 
 # Transfers and parking (bridge.py)
@@ -108,8 +110,8 @@ MEDIA_MOVE_FIELD: Final = _declare(b"move", MergeRule.WITH_SDP_ANSWER)  # see `M
 MEDIA_BEFORE_MOVE_FIELD: Final = _declare(b"before_move", MergeRule.WITH_SDP_ANSWER)  # the session to return to
 EARLY_MOVE_FIELD: Final = _declare(b"early_move")  # the INVITE whose SDP answer an UPDATE has replaced
 SDP_EXCHANGES_FIELD: Final = _declare(b"exchanges")  # the latest in-dialog transactions whose 2xx had an SDP
-MEDIA_SUMMARY_FIELD: Final = _declare(b"moved")  # the moves, as the history shows them
-MEDIA_STATS_FIELD: Final = _declare(b"heard")  # JSON, as `media` in the CDR
+MEDIA_SUMMARY_FIELD: Final = _declare(b"moved", MergeRule.WITH_MOVE)  # the moves, as the history shows them
+MEDIA_STATS_FIELD: Final = _declare(b"heard", MergeRule.WITH_MOVE)  # JSON, as `media` in the CDR
 UNFINISHED_REMEDY_FIELD: Final = _declare(b"remedy")  # the party that has yet to get the real session again
 NAT_MAPPINGS_FIELD: Final = _declare(b"rtp_sources")  # the addresses from which the parties' RTP came
 RECORDING_FIELD: Final = _declare(b"siprec")  # see recording.py

@@ -97,8 +97,12 @@ class DialogReplicationTimestamps:
 
     def is_long_replication_outage(self, wall_ms: int) -> bool:
         """Return True if this node has been out of sync with its peers for longer than a failover takes."""
+        return self.failover_deadline_ms() < wall_ms
+
+    def failover_deadline_ms(self) -> int:
+        """Return the time by which a failover is over, if replication has stopped because the peer has failed."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return synced_at + _OUTAGE_DETECTION_DELAY_MS < wall_ms
+        return synced_at + _OUTAGE_DETECTION_DELAY_MS
 
     def peer_lost_at_ms(self, wall_ms: int) -> int:
         """Return when this node was last in sync with its peers; 0 if it still is."""

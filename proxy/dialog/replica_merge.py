@@ -36,7 +36,7 @@ ringing record wins over one without any response.
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
 the loser's state for that leg. The same holds for a running transfer that only the loser knows.
 Each leg also gets the higher CSeq numbers of the two records. split_merge.py covers records with different
-answering callees, and an inferred end for which the loser has the BYE.
+answering callees, an inferred end for which the loser has the BYE, and media that only the loser has moved.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ from proxy.dialog.record import (
     replace_leg_field,
 )
 from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
-from proxy.dialog.split_merge import compare_different_answers, is_late_answer, with_observed_end
+from proxy.dialog.split_merge import compare_different_answers, is_late_answer, with_moved_media, with_observed_end
 from proxy.dialog.states import PING_END_REASONS, DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.hash_functions import mix64
@@ -330,6 +330,7 @@ def _merge_2xx_details_of_dialog(winner: bytes, loser: bytes) -> bytes:
                 0,
                 get_u64(p, offset + LEG_ANSWERED_MS_OFFSET),
             ):
+                winner = with_moved_media(winner, leg, loser, offset)
                 winner = _with_earlier_answer_time(winner, leg, loser, offset)
         offset += LEG_HEADER_BYTES
     return winner

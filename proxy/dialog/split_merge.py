@@ -8,7 +8,9 @@ from __future__ import annotations
 from math import inf
 
 from proxy.dialog import layout
+from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.header import leg_offset_at
+from proxy.dialog.optional_fields import MEDIA_NODE_FIELD, ROUTED_TWICE_FIELD, MergeRule, list_fields_merged
 from proxy.dialog.record import find_leg_offset, read_leg_field
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
@@ -59,6 +61,27 @@ def _read_bye_ms(record: bytes, leg: int) -> int:
     """Return when a BYE ended a leg; 0 if none has."""
     has_bye = record[leg + layout.LEG_FLAGS_OFFSET] & layout.LEG_FLAG_BYE_SEEN
     return get_u64(record, leg + layout.LEG_ENDED_MS_OFFSET) if has_bye else 0
+
+
+def with_moved_media(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
+    """Return `winner` with the media session to which only the loser's node has moved the call.
+
+    Each node has passed a copy of the leg's 2xx through its own relay, but the parties use the session of the move. If
+    the winner's node has forwarded a later request, they may use either.
+    """
+    is_anchored = (
+        get_u32(winner, layout.FLAGS_OFFSET) & get_u32(loser, layout.FLAGS_OFFSET) & layout.FLAG_USES_MEDIA_RELAY
+    )
+    if not is_anchored or not read_optional_field_value(loser, MEDIA_NODE_FIELD):
+        return winner
+    if read_optional_field_value(winner, MEDIA_NODE_FIELD):
+        return winner
+    cseqs = layout.LEG_CALLER_CSEQ_OFFSET, layout.LEG_CALLEE_CSEQ_OFFSET
+    if any(get_u32(winner, leg + each) > get_u32(loser, loser_leg + each) for each in cseqs):
+        return copy_with_optional_field(winner, ROUTED_TWICE_FIELD, b"1")
+    for name in (*list_fields_merged(MergeRule.WITH_SDP_ANSWER), *list_fields_merged(MergeRule.WITH_MOVE)):
+        winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    return winner
 
 
 def with_observed_end(winner: bytes, loser: bytes) -> bytes:

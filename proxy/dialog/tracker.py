@@ -105,6 +105,7 @@ class DialogTracker:
         A retransmission that reaches a replacement worker gets the existing dialog, restarted with
         the same ID if it has failed. Any other INVITE with that Call-ID and tag is a separate call,
         such as a second branch forked upstream. A late retransmission raises `PolicyAborted`.
+        `reload_count` is 0 only in a dialog whose record has been written now.
         """
         store = self.store
         key = dialog_key(invite.call_id, invite.from_tag)
@@ -120,7 +121,9 @@ class DialogTracker:
                     raise PolicyAborted
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[STATE_OFFSET] != STATE_DELETED:
-                        return make_dialog(store, key, payload, cas_token)
+                        existing = make_dialog(store, key, payload, cas_token)
+                        existing.reload_count = 1
+                        return existing
                     did, flags = read_dialog_id(payload), flags | FLAG_INVITE_REROUTED
                 elif payload[STATE_OFFSET] != STATE_DELETED:
                     is_rekeyed, cas_token = True, 0  # a live call must never be overwritten
@@ -145,6 +148,30 @@ class DialogTracker:
                 break
         store.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
         return None
+
+    def create_beside(
+        self,
+        invite: Message,
+        socket: bytes,
+        flags: int,
+        lifetime: int,
+        source: bytes,
+        nat_address: bytes,
+        sharing_tag: bytes,
+        optional_fields: bytes,
+    ) -> Dialog | None:
+        """Create a separate record for an INVITE that has all the identifiers of a live call, as `create` would."""
+        store = self.store
+        did = store.table.to_opensips_id(store.new_dialog_id(), invite.call_id)
+        record = self._build_record(
+            invite, did, None, self._branch_hash(invite.branch, invite.request_uri), socket, flags, lifetime, source,
+            nat_address, sharing_tag, optional_fields,
+        )  # fmt: skip
+        key = dialog_key(invite.call_id, invite.from_tag) + b"\0" + format_dialog_id(record)
+        cas_token = store.commit_record(key, 0, record)
+        is_written = cas_token > WRITE_FAILED_SENTINEL
+        store.counters.add(CREATED_DIALOGS if is_written else DIALOGS_NOT_CREATED_TABLE_FULL, 1)
+        return make_dialog(store, key, record, cas_token) if is_written else None
 
     def _choose_dialog_id(self, invite: Message, branch_hash: int, is_new_call_id: bool) -> bytes:
         """Return the ID of a new dialog.

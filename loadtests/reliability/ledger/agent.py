@@ -184,8 +184,10 @@ class UserAgent:
         return self._send_invite(leg, "")
 
     def forget_invites(self, call_id: str) -> None:
-        """Drop the server transactions of a call's INVITEs, as happens 64*T1 after their responses."""
+        """Drop the completed server transactions of a call's INVITEs, as happens 64*T1 after their responses."""
         for key, transaction in [*self._server_transactions.items()]:
+            if transaction.status < 200 or transaction.is_retransmitting:
+                continue
             if (transaction.request.method, transaction.request.get("call-id")) == ("INVITE", call_id):
                 del self._server_transactions[key]
                 self._invite_transactions.pop(_invite_key(transaction.request), None)
@@ -204,14 +206,16 @@ class UserAgent:
 
     def hang_up(self, leg: Leg) -> None:
         """Send a BYE if the leg is up."""
+        if leg.is_up:
+            self._send_bye(leg, "own BYE")
 
+    def _send_bye(self, leg: Leg, cause: str) -> None:
         def on_response(status: int, _: ReceivedSipMessage | None) -> None:
             if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
                 leg.bye_status, leg.bye_completed_at = status, self.scheduler.now
 
-        if leg.is_up:
-            self.send_request(leg, "BYE", on_response)
-            leg.end("own BYE")
+        self.send_request(leg, "BYE", on_response)
+        leg.end(cause)
 
     def reinvite(self, leg: Leg, on_final: Callable[[int], object], glare_retries: int = 3) -> None:
         """Send a re-INVITE, and pass its final status to `on_final`.
@@ -501,8 +505,7 @@ class UserAgent:
     def _on_missing_ack(self, transaction: Transaction) -> None:
         """End a dialog whose 2xx was never acknowledged (RFC 3261 §13.3.1.4)."""
         if transaction.status == 200 and transaction.leg is not None and transaction.leg.is_up:
-            self.send_request(transaction.leg, "BYE", lambda *_: None)
-            transaction.leg.end("no ACK")
+            self._send_bye(transaction.leg, "no ACK")
 
 
 def describe_message(agent: UserAgent, verb: str, data: bytes) -> str:

@@ -28,6 +28,7 @@ from proxy.dialog.bridge import (
     TransfereeState,
     TransferState,
 )
+from proxy.dialog.cseq_gap import is_unrecorded_request
 from proxy.dialog.cseq_shift import cseq_before_forwarding
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_RECORDER_LEG
@@ -124,6 +125,8 @@ class BridgeManager(BridgedCalls, CallObserver):
         bridge = dialog.bridge
         transfer_state = dialog.transfer
         method = forwarding_state.message.method
+        if _is_spare_leg(dialog):
+            return _VERDICT_FORWARD_IN_SAME_DIALOG
         if not dialog.sender().is_in_call:
             return self._on_request_from_removed_party(dialog, method)
         if bridge is not None and bridge.has_caller_left and bridge.callee_tag not in (b"", dialog.sender().callee_tag):
@@ -264,7 +267,7 @@ class BridgeManager(BridgedCalls, CallObserver):
         Return False if it is not meant for that dialog.
         """
         partner = self.find_dialog_bridged_to(dialog)
-        if partner is None or not dialog.sender().is_in_call:
+        if partner is None or not dialog.sender().is_in_call or _is_spare_leg(dialog):
             return False
         self._rewrite_request_for_other_leg(forwarding_state, partner)
         return True
@@ -300,7 +303,7 @@ class BridgeManager(BridgedCalls, CallObserver):
         if response.cseq == dialog.invite_cseq and dialog.from_caller:
             return None  # a response to the initial INVITE
         partner = self.find_dialog_bridged_to(dialog)
-        if partner is None or dialog.sender().is_in_call:
+        if partner is None or dialog.sender().is_in_call or _is_spare_leg(dialog):
             return None
         recipient, sender = build_from_and_to_headers(partner.recipient())
         cseq = cseq_before_forwarding(dialog.recipient(), response.cseq)
@@ -316,6 +319,8 @@ class BridgeManager(BridgedCalls, CallObserver):
 
     def find_call_legs(self, dialog: Dialog, may_be_transferred: bool) -> TransferableLegs | None:
         """Return the legs of an in-dialog request; None unless the call has been or may be transferred or parked."""
+        if _is_spare_leg(dialog):
+            return None
         is_tracked = may_be_transferred or dialog.has_bridge_state() or has_stored_sdp_origins(dialog)
         return find_transferable_legs(self.worker, dialog) if is_tracked else None
 
@@ -446,7 +451,8 @@ class BridgeManager(BridgedCalls, CallObserver):
         unwanted 2xx, which a crashed worker should have handled, gets ACK and BYE.
         """
         if response.via_count > 1:
-            return self.legs.on_stray_initial_2xx(response)
+            self._acknowledge_unrecorded_reinvite(response)
+            return response.via_count == 2 and self.legs.on_stray_initial_2xx(response)
         internal = unmask_tags_in_response(self.worker.branch_and_route_signer, response)
         call_id = internal_call_id(self.worker.branch_and_route_signer, internal.call_id)
         if call_id != internal.call_id:
@@ -469,6 +475,18 @@ class BridgeManager(BridgedCalls, CallObserver):
         ):
             return True
         return dialog is not None and self.legs.on_stray_response(internal, dialog)
+
+    def _acknowledge_unrecorded_reinvite(self, response: Message) -> None:
+        """Send the ACK for a re-INVITE that a failed node has forwarded without replicating its CSeq.
+
+        This node has shifted the numbers since, so the sender's ACK would not match, and the receiver would hang up.
+        """
+        is_answer = response.cseq_method == "INVITE" and response.status >= 200
+        dialog = self.dialog_tracker.match_dialog(response) if is_answer else None
+        if dialog is None or not is_unrecorded_request(dialog.recipient(), response.cseq):
+            return
+        if (ack := self.in_dialog_sender.build_ack(dialog.recipient(), response.cseq, b"")) is not None:
+            ack.send()
 
     def _is_orphaned_2xx(self, response: Message, dialog: Dialog, bridge: Bridge) -> bool:
         """Return True for a 2xx to an INVITE that the server sent for a transfer that is now over.
@@ -538,6 +556,20 @@ def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
     is_other_leg = bool(bridge.has_caller_left) and bridge.callee_tag not in (b"", dialog.sender().callee_tag)
     is_invite_2xx = response.cseq_method == "INVITE" and 200 <= response.status < 300
     return is_other_leg and is_invite_2xx and dialog.from_caller
+
+
+def _is_spare_leg(dialog: Dialog) -> bool:
+    """Return True if a message is between the caller and a second callee of a forked call, whose first is transferred.
+
+    The caller acknowledges and hangs up such a callee (RFC 3261 §13.2.2.4). That must not end the transferred call.
+    """
+    if not dialog.has_bridge_state() or len(dialog.callees) < 2:
+        return False
+    bridge, transfer = dialog.bridge, dialog.transfer
+    if bridge is not None and bridge.has_caller_left:
+        return False
+    tag = bridge.callee_tag if bridge is not None else transfer.callee_tag if transfer is not None else b""
+    return tag not in (b"", dialog.sender().callee_tag)
 
 
 def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:

@@ -10,6 +10,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.last_seen import end_at_outage
 from proxy.dialog.layout import (
     FLAG_GATEWAY_BYE_PENDING,
 )
@@ -88,6 +89,8 @@ class ByeTracker:
         """
         if not dialog.has_gateway():
             self._apply_bye_status(dialog, cseq, status)
+            if status == 481 and dialog.has_leg():
+                dialog.recipient().update_or_retry(end_at_outage)
             return
         self._gateway_bye_times.pop(dialog.key, None)
         recipient = dialog.recipient()
@@ -109,6 +112,8 @@ class ByeTracker:
             confirm_end(recipient)
         # After a challenge, the sender has until the next sweep to repeat its BYE with credentials.
         if needs_own_bye and status not in CHALLENGE_STATUSES:
+            if status == 481 and has_arrived:
+                recipient.update_or_retry(end_at_outage)
             self.sender.send_pending_byes(dialog)
 
     def _apply_bye_status(self, dialog: Dialog, cseq: int, status: int) -> None:

@@ -47,7 +47,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
     route_by_record,
 )
 from proxy.features.dialog_tracking.leg_guard import LegGuard
-from proxy.features.dialog_tracking.overtaken_byes import OvertakenByes
+from proxy.features.dialog_tracking.overtaken_requests import OvertakenRequests
 from proxy.features.dialog_tracking.setup_state import (
     find_stored_branch,
 )
@@ -55,8 +55,8 @@ from proxy.features.dialog_tracking.stateless_responses import track_stateless_r
 from proxy.features.dialog_tracking.target_refresh import check_sender
 from proxy.features.dialog_tracking.unreplicated import (
     apply_cseq_offset_stored_in_route,
-    mark_answered_if_2xx_was_missed,
     may_peer_have_seen_answer,
+    on_request_without_2xx,
     recover_unreplicated_dialog,
 )
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
@@ -132,7 +132,7 @@ class CallTracker(DialogObserver):
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
             elif dialog is not None and dialog.store.rules.replicated and dialog.state < STATE_ANSWERED:
-                mark_answered_if_2xx_was_missed(dialog, forwarding_state.message.method)
+                on_request_without_2xx(dialog, forwarding_state)
             forwarding_state.dialog = dialog
         return forwarding_state.dialog
 
@@ -322,4 +322,4 @@ def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> 
     worker.dialog_tracker = tracker
     worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
     worker.features[LegGuard] = None if tracker is None else LegGuard()
-    worker.features[OvertakenByes] = None if tracker is None else OvertakenByes()
+    worker.features[OvertakenRequests] = None if tracker is None else OvertakenRequests()

@@ -31,6 +31,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
     store_caller_trunk,
 )
 from proxy.features.dialog_tracking.identity import store_caller_id_headers
+from proxy.features.dialog_tracking.repeated_identifiers import is_record_of_other_call
 from proxy.features.dialog_tracking.replaced_calls import cancel_replaced_call
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.bounds import MAX_CSEQ_TO_GATEWAY, MAX_DIALOG_URI_BYTES
@@ -148,16 +149,15 @@ class DialogCreator:
             )
         elif self.trusted_addresses.is_trusted_source(source):
             flags |= FLAG_CALLER_IS_GATEWAY
-        return self.dialog_tracker.create(
-            message,
-            listener.hostport_with_uri_params,
-            flags,
-            lifetime_s,
-            source.hostport_with_uri_params,
-            nat_address,
-            sharing_tag,
-            account,
+        socket, origin = listener.hostport_with_uri_params, source.hostport_with_uri_params
+        dialog = self.dialog_tracker.create(
+            message, socket, flags, lifetime_s, origin, nat_address, sharing_tag, account
         )
+        if dialog is not None and dialog.reload_count and is_record_of_other_call(forwarding_state, dialog):
+            return self.dialog_tracker.create_beside(
+                message, socket, flags, lifetime_s, origin, nat_address, sharing_tag, account
+            )
+        return dialog
 
     def _store_rewritten_headers(self, forwarding_state: ForwardingState) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""

@@ -17,6 +17,7 @@ from proxy.core.cseq import (
     read_cseq_offset,
 )
 from proxy.core.forwarding import ForwardingState
+from proxy.dialog.cseq_gap import is_after_gap
 from proxy.dialog.cseq_shift import cseq_before_forwarding, set_initial_cseq_shift, translate_cseq_for_forwarding
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.tracker import DialogTracker
@@ -41,6 +42,10 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     keep_original_cseq(forwarding_state)
     changes = forwarding_state.header_changes()
     changes.set_line_value(message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode()))
+    if message.method in ("INVITE", "CANCEL") and is_after_gap(dialog.recipient(), cseq):
+        # The previous node may have forwarded this re-INVITE with a lower CSeq. With the same Via branch, the receiver
+        # would take it for a retransmission, and would neither apply its SDP nor recognise its ACK.
+        forwarding_state.loop_hash = forwarding_state.get_loop_hash() ^ cseq
     if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
         map_cseq = partial(translate_cseq_for_forwarding, dialog.recipient())
         for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():

@@ -35,6 +35,8 @@ def stage_pending_cancels(dialog: Dialog, fork: Fork, answering: Branch | None) 
     for branch in branches:
         with suppress(BadMessage):
             cancel = fork.build_branch_cancel(branch, answering is not None)
+            if not branch.has_provisional_response and _may_ring_through_peer(dialog):
+                send_last_message(fork.worker, cancel)
             socket = listeners[cancel.listener].hostport_with_uri_params
             values = cancel.datagram, cancel.address.sockaddr, socket, cancel.user_uri, cancel.contact
             if len(encoded) + sum(map(len, values)) < _MAX_FIELD_BYTES:
@@ -67,6 +69,11 @@ def forget_pending_cancels(call: Dialog) -> None:
     """Remove the CANCELs from the record of an answered call, which would carry them until its end."""
     if call.is_live and call.is_owned():
         call.set_optional_field(PENDING_CANCELS_FIELD, b"")
+
+
+def _may_ring_through_peer(dialog: Dialog) -> bool:
+    """Return True if a CANCEL must not wait for a provisional response, because an unreachable peer may have had it."""
+    return dialog.store.rules.is_anycast_cluster and dialog.store.may_lack_peer_changes()
 
 
 def _may_be_ringing(branch: Branch) -> bool:

@@ -14,7 +14,12 @@ from proxy.dialog.layout import (
     LEG_FLAG_GATEWAY,
 )
 from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.optional_fields import CALLED_NUMBER_FIELD, FORWARDED_BY_FIELD, REJECTION_PHRASE_FIELD
+from proxy.dialog.optional_fields import (
+    CALLED_NUMBER_FIELD,
+    FORWARDED_BY_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    REJECTION_PHRASE_FIELD,
+)
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogEvent
 from proxy.dialog.store import DialogStore
@@ -128,6 +133,8 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
     protected = call_tracker.worker.features[GatewayAndTrustedAddresses]
     gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(source, EMPTY_BYTES)
     if not gateway:
+        if not _may_be_gateway(protected, dialog, source):  # this node has called one, but the other node a phone
+            dialog.staged_optional_fields = {GATEWAYS_TRIED_FIELD: EMPTY_BYTES, CALLED_NUMBER_FIELD: EMPTY_BYTES}
         return 0
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
     target = gateway.build_target(forwarding.request_uri, parse_uri(forwarding.request_uri).user)
@@ -138,6 +145,13 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
     if all(forwarding.make_via_branch(target, attempt) != response.branch for attempt in attempts):
         dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
     return LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_GATEWAY
+
+
+def _may_be_gateway(protected: GatewayAndTrustedAddresses, dialog: Dialog, source: Address) -> bool:
+    """Return True if an address is trusted, or is the host of a stored branch that does not lead to a phone."""
+    state = load_pending_invite_state(dialog)
+    servers = [each.destination for each in (state.branches if state else ()) if not each.target.methods]
+    return protected.is_trusted_source(source) or any(each and each.host == source.host for each in servers)
 
 
 def _track_in_dialog_response(call_tracker: CallTracker, response: Message, source: Address) -> None:

@@ -71,6 +71,7 @@ STATE_EARLY: Final = int(DialogState.EARLY)
 _MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
 # limit for a call that makes no progress, whose replay may be what crashes the workers
 MAX_TAKEOVERS_PER_CALL: Final = 8
+_STATUS_TRANSPORT_ERROR: Final = 503  # RFC 3261 §16.9
 # a node that was cut off for this long may have missed the end of its own calls
 _LONG_OUTAGE_THRESHOLD_S: Final = 2.0
 # how long such a node waits for its peer before it resumes its calls
@@ -155,7 +156,9 @@ class CallSetupFailover:
         It is also so if the call's responses may be getting lost in a network partition. The call
         is then queued, to be restored from its dialog record later.
         """
-        dialog = None if fork.is_in_dialog else fork.forwarding.dialog
+        if fork.is_in_dialog:
+            return self._has_reinvite_failed_without_virtual_ip(fork)
+        dialog = fork.forwarding.dialog
         # anycast nodes decide by where the responses arrive; see `are_responses_routed_to_anycast_peer`
         if dialog is None or self.dialog_store.rules.is_anycast_cluster:
             return False
@@ -171,6 +174,17 @@ class CallSetupFailover:
             return False
         self.dialog_keys_to_resume.add(dialog.key)
         return True
+
+    def _has_reinvite_failed_without_virtual_ip(self, fork: Fork) -> bool:
+        """Return True if a re-INVITE could not be sent because the address has left. An earlier copy may have arrived.
+
+        The parties' retransmissions complete it at the next holder of the address, which may be this node again.
+        """
+        dialog, watcher = fork.forwarding.dialog, self.virtual_ip_watcher
+        if not fork.is_invite or dialog is None or watcher is None:
+            return False
+        has_failed = {branch.status for branch in fork.branches} == {_STATUS_TRANSPORT_ERROR}
+        return has_failed and dialog.sharing_tag in watcher.virtual_ips_by_sharing_tag and not dialog.is_owned()
 
     def postpone_ring_timeout_until_487(self, fork: Fork) -> bool:
         """Postpone the ring timeout of a call until its callees have responded 487 to a CANCEL. The

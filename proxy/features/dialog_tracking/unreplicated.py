@@ -13,18 +13,21 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.forwarding import MEDIA_RELAY_ROUTE_PARAM
 from proxy.core.hooks import Feature
+from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.dialog import infer_answer
+from proxy.dialog.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
 from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import dialog_key
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.features.dialog_tracking.cseq import store_cseq_offset_of_initial_invite, translate_in_dialog_request_cseq
-from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state, restore_forwarding_state
 from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
 from proxy.sip.header_ids import RECORD_ROUTE
+from proxy.sip.headers import parse_name_addr
 from proxy.sip.uri import parse_uri
 
 if TYPE_CHECKING:
@@ -96,7 +99,7 @@ class UnreplicatedDialogFilter(Feature):
             self.cancelled_calls.add(call, now)
             return False
         if message.cseq_method == "INVITE" and message.status < 300:
-            is_dropped = not has_record and has_sdp_of_anchored_call(message)
+            is_dropped = not has_record and has_sdp_of_anchored_call(self.worker, message)
         elif message.cseq_method == "INVITE":
             may_wait = not (source.transport or self.dialog_store.rules.is_anycast_cluster)
             is_handled = not self.cancelled_calls.contains(call, now)
@@ -112,10 +115,14 @@ class UnreplicatedDialogFilter(Feature):
         return is_dropped
 
 
-def has_sdp_of_anchored_call(response: Message) -> bool:
-    """Return True if a response has a body, and its Record-Route says that the call is anchored."""
-    routes = response.values(RECORD_ROUTE)
-    return response.body_end > response.body_start and any(MEDIA_RELAY_ROUTE_PARAM in route for route in routes)
+def has_sdp_of_anchored_call(worker: WorkerContext, response: Message) -> bool:
+    """Return True if a response has a body, and our Record-Route entry says that the call is anchored.
+
+    Another site's entry does not count, because that site rewrites the SDP after the callee's home has forwarded it.
+    """
+    routes = [route for route in response.values(RECORD_ROUTE) if MEDIA_RELAY_ROUTE_PARAM in route]
+    uris = (parse_uri(parse_name_addr(route).uri) for route in routes)
+    return response.body_end > response.body_start and any(map(worker.server_identity.is_ours, uris))
 
 
 def guess_branches_to_cancel(
@@ -189,16 +196,39 @@ def may_peer_have_seen_answer(call: Dialog) -> bool:
     return not is_handled_here or store.may_lack_peer_changes()
 
 
-def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None:
-    """Mark a ringing call as answered because a re-INVITE or REFER has arrived in it.
+def on_request_without_2xx(dialog: Dialog, request: ForwardingState) -> None:
+    """Handle an in-dialog request of a call that the record shows as ringing. It may prove that a 2xx was missed.
 
-    Such a request shows that the 2xx went through another cluster node. This applies only while the
-    peers are not in sync. The current time is stored as the answer time, until the peer replicates
-    the true one.
+    A re-INVITE or REFER marks the call as answered, but only while the peers are not in sync. The current time is
+    stored as the answer time, until the peer replicates the true one. An ACK or a callee's BYE takes effect later.
     """
-    store = dialog.store
-    if request_method in ("INVITE", "REFER") and store.may_lack_peer_changes():
+    method = request.message.method
+    is_answered_now = method in ("INVITE", "REFER") and dialog.store.may_lack_peer_changes()
+    is_ack_for_2xx = method == "ACK" and bool(request.dialog_id) and may_peer_have_seen_answer(dialog)
+    if is_answered_now or is_ack_for_2xx or (method == "BYE" and not dialog.from_caller):
+        _store_route_of_answered_leg(request.worker, dialog)
+    if is_answered_now:
         dialog.update(infer_answer)
+
+
+def _store_route_of_answered_leg(worker: WorkerContext, dialog: Dialog) -> None:
+    """Give the CDR the gateway and number of the request's leg. So far it has those of the latest branch."""
+    state = load_pending_invite_state(dialog)
+    callee = dialog.recipient() if dialog.from_caller else dialog.sender()
+    branches = [(each, each.destination) for each in (state.branches if state else ()) if each.destination is not None]
+    own = [branch for branch, address in branches if address.hostport_with_uri_params == callee.address]
+    if not own or len(own) == len(branches) or not dialog.gateways_tried:
+        return
+    forwarding, branch = restore_forwarding_state(worker, dialog), own[-1]
+    targets = {name: target for target, name in forwarding.gateways_tried or ()}
+    fields = gateway_cdr_fields(forwarding, targets.get(branch.gateway, branch.target))
+    gateways = fields.get(GATEWAYS_TRIED_FIELD, b"") if branch.gateway else b""
+    dialog.update(_put_route, gateways, fields.get(CALLED_NUMBER_FIELD, b""))
+
+
+def _put_route(call: Dialog, gateways: bytes, number: bytes) -> bool:
+    call.gateways_tried, call.outgoing_called_number = gateways, number
+    return not call.answered_ms
 
 
 def apply_cseq_offset_stored_in_route(tracker: DialogTracker, forwarding_state: ForwardingState) -> None:

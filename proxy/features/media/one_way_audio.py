@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.optional_fields import ROUTED_TWICE_FIELD
 from proxy.dialog.view import DialogView
 from proxy.features.media.quality import MIN_AUDIO_GAP_S, CallQualityStatsDict, decode_quality_stats, find_relay_parties
@@ -25,16 +26,26 @@ def announces_silence_suppression(sdp: bytes) -> bool:
     return _SILENCE_SUPPRESSION.search(sdp) is not None
 
 
-def drop_unproven_silence(call: DialogView, stats: CallQualityStatsDict, is_final: bool) -> CallQualityStatsDict:
+def drop_unproven_silence(call: Dialog, stats: CallQualityStatsDict, is_final: bool) -> CallQualityStatsDict:
     """Return a session's statistics without the parties whose lack of packets proves nothing.
 
     A call that has moved may have lost the counts of its other sessions. So only its final session can show that a
     party was silent, and only if it has carried the call for as long as any other gap in the audio must last. If two
     nodes have each anchored the call, the parties may have used the other session.
     """
-    if is_final and not _has_just_moved(call) and not call.get_optional_field(ROUTED_TWICE_FIELD):
+    if is_final and not _has_just_moved(call) and not _may_use_session_of_peer(call):
         return stats
     return {name: sent for name, sent in stats.items() if sent["packets"]}
+
+
+def _may_use_session_of_peer(call: Dialog) -> bool:
+    """Return True if another node has anchored a call too, or may have moved it and not replicated that yet."""
+    store = call.store
+    if call.get_optional_field(ROUTED_TWICE_FIELD):
+        return True
+    if call.media_node == b"%d" % store.rules.node_id:
+        return False
+    return store.may_lack_peer_changes() and not store.may_trust_silence(call.sharing_tag, call.created_ms)
 
 
 def _has_just_moved(call: DialogView) -> bool:

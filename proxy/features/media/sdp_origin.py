@@ -144,6 +144,18 @@ def continue_origin_of(previous_sdp: bytes, sdp: bytes) -> bytes:
     return _replace_line(sdp, line, following.line())
 
 
+def guess_relayed_answer(answer: bytes, relayed_offer: bytes) -> bytes:
+    """Return an SDP with the o= line that a relay has given an answer, if it has rewritten it at all.
+
+    rtpengine keeps the session ID and the first version, and puts in its own address, as it has in the offer.
+    """
+    line = _ORIGIN_LINE_PATTERN.search(answer)
+    offer_line = _ORIGIN_LINE_PATTERN.search(relayed_offer)
+    if line is None or offer_line is None:
+        return b""
+    return b"".join((answer[: line.start(3)], offer_line[3], answer[line.end() :]))
+
+
 def is_earlier_version(sdp: bytes, latest_sdp: bytes) -> bool:
     """Return True if `sdp` describes the same session as `latest_sdp`, with a lower version (RFC 3264 §8)."""
     origin, latest = _parse_origin(sdp), _parse_origin(latest_sdp)

@@ -41,7 +41,7 @@ from proxy.features.media.move_state import (
 from proxy.features.media.overtaken_2xx import is_overtaken_2xx, note_exchange
 from proxy.features.media.relay_location import is_on_peer_loopback, put_media_node
 from proxy.features.media.relays import NgResponse, ignore_response, is_unknown_session
-from proxy.features.media.sdp_origin import continue_origin_of
+from proxy.features.media.sdp_origin import continue_origin_of, guess_relayed_answer
 from proxy.features.media.session import (
     RELEASED_SESSION,
     MediaSession,
@@ -367,6 +367,8 @@ class PendingSdpRewrite:
                 previous = session.sdp_by_tag.get(self.receiver.sender_tag)
                 if previous is not None and previous.rewritten_sdp and current_dialog.answered_ms:
                     rewritten_sdp = continue_origin_of(previous.rewritten_sdp, rewritten_sdp)
+                elif self.is_offer_replayed and _may_have_failed_over(current_dialog):
+                    rewritten_sdp = _continue_origin_of_lost_answer(session, self.receiver, self.sdp, rewritten_sdp)
                 if not self._store_result(session, ng_response, rewritten_sdp):
                     return
             elif self._retry_or_fail_over(session, ng_response):
@@ -472,6 +474,18 @@ class PendingSdpRewrite:
             self.media_anchor.discard_session(self.dialog, session)
         self.dialog.update(remove_media_session, {})
         self.callback(b"")
+
+
+def _continue_origin_of_lost_answer(session: MediaSession, receiver: RelayLeg, sdp: bytes, rewritten: bytes) -> bytes:
+    """Return a new relay's SDP answer as the next version of the one that a failed node may have forwarded.
+
+    A caller that has had the first one ignores a later SDP unless that continues its session (RFC 3264 §8).
+    """
+    earlier = session.sdp_by_tag.get(receiver.sender_tag, PartySdp()).rewritten_sdp  # of a provisional response
+    offer = session.sdp_by_tag.get(receiver.tag, PartySdp()).rewritten_sdp
+    # With several interfaces, the offer has an address that the caller must not see.
+    guess = guess_relayed_answer(sdp, rewritten if session.relay_interface_names else offer)
+    return continue_origin_of(earlier or guess, rewritten)
 
 
 def _sdp_for_relay(session: MediaSession, sender_tag: bytes, sdp: bytes) -> bytes:

@@ -63,7 +63,7 @@ def _answers_forgotten_anchored_call(worker: WorkerContext, message: Message, di
     if tracker is None or not 200 <= message.status < 300:
         return False
     is_gone = not tracker.store.rules.is_anycast_cluster if dialog is None else dialog.has_flag(FLAG_CDR_WRITE_STARTED)
-    return is_gone and has_sdp_of_anchored_call(message)
+    return is_gone and has_sdp_of_anchored_call(worker, message)
 
 
 def find_call_legs(worker: WorkerContext, dialog: Dialog) -> CallLegs | None:

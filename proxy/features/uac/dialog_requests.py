@@ -27,7 +27,7 @@ from proxy.dialog.deadlines import (
     reason_to_end_call_now,
 )
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.last_seen import is_witness, store_last_seen
+from proxy.dialog.last_seen import is_sign_of_life
 from proxy.dialog.layout import (
     BYE_PENDING_FLAGS,
     FLAG_END_REQUESTED,
@@ -38,6 +38,7 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.optional_fields import DEPENDENT_LEGS_FIELD, UNREACHABLE_FIELD
 from proxy.dialog.outage import Outage
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.reachability import put_unreachable_since
 from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.session_timers import restart_session_timer, session_timer_of
@@ -58,6 +59,7 @@ from proxy.features.uac.missed_pings import (
     is_heard_from_since,
     note_missed_ping,
 )
+from proxy.features.uac.outage_probe import OutageProbe
 from proxy.features.uac.repeated_pings import PingRepeater
 from proxy.limits.counters import DIALOG_PINGS
 from proxy.transaction.layer import Transaction
@@ -268,7 +270,7 @@ class InDialogSender(ByeSender):
         elif status and status not in _NO_EVIDENCE_STATUSES:
             if party.dialog.get_optional_field(UNREACHABLE_FIELD):
                 party.update_or_retry(put_unreachable_since, 0)
-            if is_witness(party):
+            if is_sign_of_life(party):
                 self._repeater.store_last_seen(party.dialog)
 
     def _has_missed_phone(self, phone: Party, status: int) -> bool:
@@ -362,13 +364,15 @@ class InDialogSender(ByeSender):
 
         If the policy transfers calls, the peer may have replaced one party by a transfer. That
         party responds 481 although the call continues. The call is then ended only once both
-        parties have responded 481.
+        parties have responded 481, unless this node has been the only one to serve since it lost the peer.
         """
         store = self.tracker.store
         if store.is_split_brain():
             dialog.release_profiles()
             return False
         if not self.worker.features[CallTracker].forks.stores_sdp or dialog.bridge_state:
+            return True
+        if store.may_trust_silence(dialog.sharing_tag, DialogReplicationTimestamps(store.table).failover_deadline_ms()):
             return True
         self.recent_481_responses.add((dialog.key, b"%d" % to_caller), self.worker.now)
         return self.recent_481_responses.contains((dialog.key, b"%d" % (not to_caller)), self.worker.now)
@@ -377,11 +381,16 @@ class InDialogSender(ByeSender):
         """Check with OPTIONS whether a call is still up, in case all nodes missed its BYE.
 
         The callee is probed first. After a 481 the caller is probed too, because some gateways send
-        481 for a live call.
+        481 for a live call. After an outage, both are probed at once.
         """
         dialog = self.load_owned_dialog(key)
         callee = None if dialog is None else next((leg for leg in dialog.callees if leg.is_confirmed), None)
         if callee is None:
+            return
+        if not to_caller and Outage(self.tracker.store.table).is_unverified(callee.dialog):
+            epoch, reason = callee.dialog.sharing_tag_epoch(), EndReason.PING_TIMEOUT
+            end_call = partial(self._on_ping_result, reason=reason, sent_epoch=epoch, status=STATUS_NO_SUCH_DIALOG)
+            OutageProbe(self, self._has_missed_phone, end_call).start(callee)
             return
         party = callee.other if (to_caller and callee.other.is_in_call) or not callee.is_in_call else callee
         if cseq := party.update(allocate_cseq):
@@ -389,13 +398,11 @@ class InDialogSender(ByeSender):
             self.send(DialogRequest(party, "OPTIONS", cseq, report))
 
     def _on_probe_result(self, party: CallPartyReference, sent_epoch: int, status: int) -> None:
+        if status != STATUS_NO_SUCH_DIALOG:
+            return
         key = party.dialog_key
         dialog = self.load_owned_dialog(key)
-        if status != STATUS_NO_SUCH_DIALOG:
-            is_up = 200 <= status < 500 and status != STATUS_TIMEOUT
-            if is_up and dialog is not None and Outage(dialog.store.table).is_unverified(dialog):
-                store_last_seen(dialog)
-        elif party.is_caller or (dialog is not None and not dialog.caller.is_in_call):
+        if party.is_caller or (dialog is not None and not dialog.caller.is_in_call):
             self._on_ping_result(party, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
             self.recent_481_responses.add((key, b"0"), self.worker.now)

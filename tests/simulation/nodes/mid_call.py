@@ -17,7 +17,7 @@ from loadtests.reliability.ledger.traffic import Call
 from tests.simulation.nodes.unplugged import FAULT_AFTER_S, UnpluggedSimulation, run_unplugged
 
 ACTIONS: Final = ("caller holds", "callee holds", "transfer")
-_RING_S: Final = 0.2
+RING_S: Final = 0.2
 _EXCHANGE_S: Final = 0.06  # the messages that follow a request or an answer take less
 _FAILOVER_S: Final = 2.0
 
@@ -36,13 +36,13 @@ class MidCallSimulation(UnpluggedSimulation):
         for action, offset_s in product(ACTIONS, [*exchange, *failover]):
             self._start_call(action, fault_at + offset_s)
         for offset_s in (*exchange, -0.1):  # the target rings or answers
-            self._start_call("transfer", fault_at + offset_s - _RING_S - 0.02)
+            self._start_call("transfer", fault_at + offset_s - RING_S - 0.02)
 
     def _start_call(self, action: str, at: float) -> None:
         traffic = self.network.traffic
         call = traffic.start_call(["transferred" if action == "transfer" else "local"])
         for each in filter(None, (call, call.transfer_target_call)):
-            each.ring_s, each.talk_s = _RING_S, 20.0
+            each.ring_s, each.talk_s = RING_S, 20.0
         self.network.scheduler.call_at(at, self._act, action, call)
 
     def _act(self, action: str, call: Call) -> None:

@@ -17,7 +17,7 @@ from proxy.features.media.bencode import bencode_dumps, bencode_loads
 _ADDRESS: Final = re.compile(rb"c=IN IP4 (\S+)")
 _PORT: Final = re.compile(rb"m=audio (\d+)")
 _KEY: Final = re.compile(rb"a=crypto:.* inline:(\S+)\r\n")
-_ORIGIN: Final = re.compile(rb"o=[^\r]*")
+_ORIGIN: Final = re.compile(rb"o=(\S+ \S+) (\d+) [^\r]*")
 _UNKNOWN_CALL: Final = {"result": "error", "error-reason": "Unknown call-id"}
 
 SendRtp = Callable[[Address, Address, bytes], None]  # source, destination and packet
@@ -122,9 +122,14 @@ class SimulatedRelay:
         if command.get(b"transport-protocol") == b"RTP/SAVP":
             crypto = b"a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:%b\r\n" % b64encode(b"%030d" % sender.port)
             sdp = sdp.replace(b"RTP/AVP", b"RTP/SAVP").replace(b"a=rtpmap:", crypto + b"a=rtpmap:", 1)
-        content = _ORIGIN.sub(b"", sdp)
-        sender.version, sender.last_sdp = sender.version + (content != sender.last_sdp), content
-        return _ORIGIN.sub(b"o=- %d %d IN IP4 %b" % (sender.port, sender.version, self.host.encode()), sdp)
+        return self._replace_origin(sender, sdp)
+
+    def _replace_origin(self, sender: _Party, sdp: bytes) -> bytes:
+        """Keep the session ID and count on from the sender's first version, as rtpengine does."""
+        [(session_id, version)], content = _ORIGIN.findall(sdp), _ORIGIN.sub(b"", sdp)
+        sender.version = sender.version + (content != sender.last_sdp) if sender.last_sdp else int(version)
+        sender.last_sdp = content
+        return _ORIGIN.sub(b"o=%b %d IN IP4 %b" % (session_id, sender.version, self.host.encode()), sdp)
 
     def _get_party(self, session: dict[bytes, _Party], tag: bytes) -> _Party:
         if tag not in session:

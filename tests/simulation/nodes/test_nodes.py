@@ -70,6 +70,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("31735 --faults=links --short", ""),
         ("31886 --faults=links --short", ""),
         ("31628", ""),
+        ("200015 --faults=links", ""),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
@@ -88,12 +89,7 @@ def test_ledger_notices_a_corrupted_cdr_under_any_fault(simulate, fault):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-ACROSS_HOMES = pytest.mark.xfail(strict=True, reason="a node acts itself on the replica of a call at another address")
-
-
-@pytest.mark.parametrize(
-    "layout", [pytest.param(name, marks=[ACROSS_HOMES] * each.has_own_addresses) for name, each in LAYOUTS.items()]
-)
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_feature_works_in_layout(simulate, layout):
     faults = ["power cut", "none"] if len(LAYOUTS[layout].places) > 1 else ["power cut"]
     result = simulate("--quick", "--scenarios=features", "--layouts", layout, "--faults", *faults, module="layouts")
@@ -130,6 +126,17 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_new_node_continues_the_cseq_and_sdp_of_messages_that_were_not_replicated(simulate):
+    """The seeds 30743 and 31628 once met such an answer, and 31735 and 31886 such a request."""
+    result = simulate(*sized([], full=["--step=0.004", "--seeds=3"]), module="unreplicated")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_switch_reboot_drops_no_call_that_is_being_put_on_hold(simulate):
+    result = simulate(*sized([], full=["--step=0.004", "--seeds=3"]), module="switch_reboot")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_failover_with_a_move_follows_its_documented_code_path(simulate):
     result = simulate(module="code_path")
     assert result.returncode == 0, result.stdout + result.stderr
@@ -150,9 +157,13 @@ def test_invite_that_both_nodes_route_in_a_split_brain_has_one_cdr(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.xfail(strict=True, reason="the CDR names the new node's gateway, although the old node's phone answered")
 def test_invite_that_both_nodes_route_at_the_same_pace_has_one_cdr(simulate):
     result = simulate("--faults=stay", "--seeds=2", module="double_invite")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_call_that_the_other_node_answered_and_moved_in_a_split_brain_has_no_audio_cause(simulate):
+    result = simulate(module="split_answer")
     assert result.returncode == 0, result.stdout + result.stderr
 
 

@@ -18,6 +18,7 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
+from proxy.shm.verdicts import PublishedVerdict, Verdict, write_verdict
 from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
@@ -102,6 +103,18 @@ def test_487_before_the_timeout_is_the_callers_cancel_through_the_peer(node: Nod
     set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
     assert node.record.end_reason == EndReason.CANCELLED
+
+
+@pytest.mark.parametrize(
+    ("state", "cancelled"), [(PEERS_IN_SYNC, []), (PEERS_RESYNC_PENDING, [NORTH, SOUTH, VOICEMAIL])]
+)
+def test_anycast_node_cancels_the_branches_whose_responses_may_go_to_its_peer(node: Node, state, cancelled) -> None:
+    node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True, is_anycast_cluster=True)
+    set_peer_state(node.cluster, state)
+    node.dial("+4930")
+    sent = node.advance(120)
+    assert summary(responses(sent))[0] == "408"
+    assert set(summary(requests(sent, "CANCEL"))) == {f"CANCEL {host}" for host in cancelled}
 
 
 def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) -> None:
@@ -400,15 +413,24 @@ def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node:
     ]
 
 
-@pytest.mark.parametrize(("callers_status", "is_live"), [(200, True), (481, False)])
-def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, callers_status, is_live):
+@pytest.mark.parametrize(
+    ("callers_status", "takeover_ms", "is_live"),
+    [(200, 0, True), (481, 0, False), (200, 9_000, True), (200, 2_000, False)],
+)
+def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, callers_status, takeover_ms, is_live):
+    """It cannot have done so if this node took over right after the last synchronisation."""
     (answer,) = responses(node.answer(node.dial("bob"), 200))
     node.follow_up(answer, "ACK")
     calls = node.takeover.call_tracker
     calls.forks.stores_sdp = True
     node.dialog.update(ping_both_parties_now)
+    store = calls.dialog_tracker.store
+    synced_ms = store.wall_ms
+    DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(synced_ms, 0, 0)
     node.advance(30)
     set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
+    if takeover_ms:
+        write_verdict(node.cluster, "vip", PublishedVerdict(Verdict.SOLE, synced_ms + takeover_ms))
     InDialogSender(node.world.worker, calls.dialog_tracker).send_due_requests_for_dialog(node.key)
     for ping in node.advance(0):
         node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)

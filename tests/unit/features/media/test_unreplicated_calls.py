@@ -16,7 +16,7 @@ from proxy.features.media.move_state import NODE_FAILOVER
 from proxy.features.media_moves.relay_choice import cause_to_move
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.features.fake_media_relay import MediaProxy, port_in, sdp
-from tests.support.features.media_call import Call
+from tests.support.features.media_call import SDP_CONTENT_TYPE, Call
 
 
 async def policy(request):
@@ -65,6 +65,21 @@ def test_sdp_of_an_unknown_call_is_held_back_only_if_it_is_anchored(
     tracker.store.commit_record(dialog.key, 0, dialog.encoded_record)
     call.reply(call.bob, status, "INVITE", sdp(5000)), proxy.wait(0)
     assert port_in(call.alice.received[-1]) == late_port
+
+
+@pytest.mark.parametrize("state", [PEERS_IN_SYNC, PEERS_RESYNC_PENDING])
+def test_answer_of_a_call_that_another_site_anchors_passes_the_home_of_its_callee(tmp_path, state):
+    """The home has no record, and after a failover no transaction either."""
+    call = Call(proxy := MediaProxy(tmp_path, policy), sdp(6000))
+    tracker = join_cluster(proxy)
+    call.send_invite()
+    dialog = find_dialog(tracker, call)
+    tracker.store.remove_record(dialog.key, dialog.cas_token)
+    join_cluster(proxy), proxy.world.cluster.set_peer_sync_state(state)
+    other_site = b"\r\nRecord-Route: <sip:192.0.2.77;lr;callee-relay>\r\nCall-ID:"
+    answer = call.bob.reply(200, "INVITE", body=sdp(5000), headers=SDP_CONTENT_TYPE)
+    sent = proxy.send(call.bob, answer.replace(b"\r\nCall-ID:", other_site))
+    assert call.forwarded_port(sent, "INVITE") == 5000
 
 
 @pytest.mark.parametrize(("offered_port", "is_anchored"), [(4000, True), (6000, False)])

@@ -1,0 +1,41 @@
+"""The hook that resends a party's in-dialog request which a request of this server has overtaken."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.core.cseq import increase_cseq, outgoing_cseq
+from proxy.core.fork import Fork
+from proxy.core.hooks import Feature
+from proxy.core.request import ServerRequest
+from proxy.dialog.cseq_gap import is_cseq_uncertain
+from proxy.dialog.cseq_shift import allocate_cseq
+
+_STATUS_OUT_OF_ORDER: Final = 500  # RFC 3261 §12.2.2
+
+
+class OvertakenRequests(Feature):
+    """Resends a request whose first copy was lost, if a ping or a re-INVITE with a higher CSeq has arrived before it.
+
+    A retransmission cannot take a higher CSeq in advance, because the receiver may have the first copy. The higher CSeq
+    may also have come from a node that failed before it had replicated it.
+    """
+
+    def on_all_branches_failed(self, request: ServerRequest, fork: Fork, now: float) -> bool:
+        """Forward a BYE, re-INVITE or UPDATE that was rejected as out of order again, with the next CSeq."""
+        forwarding = fork.forwarding
+        dialog, message = forwarding.dialog, forwarding.message
+        if not fork.branches or fork.branches[-1].status != _STATUS_OUT_OF_ORDER or fork.cancelled:
+            return False
+        if message.method not in ("BYE", "INVITE", "UPDATE") or dialog is None or not dialog.has_leg():
+            return False
+        if not dialog.reload() or (message.method != "BYE" and message.cseq < dialog.sender().cseq):
+            return False  # the sender's own later request has overtaken it
+        recipient = dialog.recipient()
+        sent_cseq = outgoing_cseq(forwarding) if forwarding.original_cseq else message.cseq
+        is_overtaken = sent_cseq < recipient.own_cseq or is_cseq_uncertain(recipient)
+        if not is_overtaken or not (cseq := recipient.update(allocate_cseq, message.cseq)):
+            return False
+        increase_cseq(forwarding, cseq - message.cseq)
+        fork.forward_to_target(fork.branches[-1].target, now)
+        return True

@@ -1,0 +1,68 @@
+"""Asks both parties whether a call has survived an outage, in which the BYE of either may have been lost (rule R32)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from proxy.core.client_request import STATUS_TIMEOUT
+from proxy.dialog.bridge import CallPartyReference
+from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.last_seen import store_last_seen
+from proxy.dialog.view import Party
+from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
+from proxy.features.uac.dialog_client import DialogClient, DialogRequest
+
+
+class OutageProbe:
+    """One OPTIONS to each party of a leg.
+
+    The call counts as up once the gateway that bills it has confirmed it, or else all parties have. A phone's 481 ends
+    it. A gateway's 481 alone does not, because some gateways respond so in a live call.
+
+    Args:
+        client: Sends the requests.
+        has_missed_phone: Returns True if a phone's failure status may come from another device.
+        on_party_lost: Ends the call because a party has responded 481.
+    """
+
+    def __init__(
+        self,
+        client: DialogClient,
+        has_missed_phone: Callable[[Party, int], bool],
+        on_party_lost: Callable[[CallPartyReference], None],
+    ) -> None:
+        self._client = client
+        self._has_missed_phone = has_missed_phone
+        self._on_party_lost = on_party_lost
+        self._party_count = 0
+        self._results: list[tuple[Party, int]] = []
+
+    def start(self, callee: Party) -> None:
+        """Probe a callee and its caller, except a party that a transfer has replaced."""
+        parties = [party for party in (callee, callee.other) if party.is_in_call]
+        self._party_count = len(parties)
+        for party in parties:
+            if cseq := party.update(allocate_cseq):
+                self._client.send(DialogRequest(party, "OPTIONS", cseq, partial(self._on_status, party.reference)))
+
+    def _on_status(self, reference: CallPartyReference, status: int) -> None:
+        party = self._client.load_owned_party(reference)
+        if party is None:
+            return
+        if status >= 300 and not party.is_gateway() and self._has_missed_phone(party, status):
+            status = STATUS_TIMEOUT
+        self._results.append((party, status))
+        confirmations = sum(_confirms_call(each) for _, each in self._results)
+        if _confirms_call(status) and (party.is_billing_gateway() or confirmations == self._party_count):
+            store_last_seen(party.dialog)
+        if len(self._results) < self._party_count:
+            return
+        lost = [each for each, result in self._results if result == STATUS_NO_SUCH_DIALOG]
+        if len(lost) == self._party_count or not all(each.is_gateway() for each in lost):
+            for each in lost:
+                self._on_party_lost(each.reference)
+
+
+def _confirms_call(status: int) -> bool:
+    return 200 <= status < 500 and status not in (STATUS_TIMEOUT, STATUS_NO_SUCH_DIALOG)
