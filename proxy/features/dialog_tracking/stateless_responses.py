@@ -10,6 +10,7 @@ from proxy.dialog.deferred_messages import CalleeRoutingInfo, MessageAwaitingDia
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.last_seen import on_answer_retransmitted
 from proxy.dialog.layout import (
+    FLAG_CDR_WRITE_STARTED,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_FLAG_GATEWAY,
 )
@@ -176,12 +177,17 @@ def _may_be_party(call_tracker: CallTracker, party: Party, address: Address) -> 
 
 
 def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:
-    """Return the dialog whose initial INVITE a response belongs to, or None."""
-    next_via = parse_via(response.values(VIA)[1])
-    dialog = call_tracker.dialog_tracker.find_dialog_created_by_invite(response, next_via.branch)
-    for did in _dialog_ids(response) if dialog is None else ():
-        dialog = dialog or call_tracker.dialog_tracker.find_dialog_created_by_invite(response, EMPTY_BYTES, did)
-    return dialog
+    """Return the dialog whose initial INVITE a response belongs to, or None.
+
+    Another call may have had the same Via branch, so the dialog ID in Record-Route takes precedence.
+    """
+    find, dids = call_tracker.dialog_tracker.find_dialog_created_by_invite, _dialog_ids(response)
+    dialog = find(response, parse_via(response.values(VIA)[1]).branch)
+    if not dids or (dialog is not None and dialog.did in dids):
+        return dialog
+    named = next(filter(None, (find(response, EMPTY_BYTES, did) for did in dids)), None)
+    is_earlier_call = dialog is not None and dialog.answered_ms and dialog.has_flag(FLAG_CDR_WRITE_STARTED)
+    return named or (None if is_earlier_call else dialog)
 
 
 def _dialog_ids(response: Message) -> list[bytes]:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.dialog.deferred_messages import is_deferred_message_record
+from proxy.dialog.inactive_records import iter_inactive_records
+from proxy.dialog.states import DialogEvent, EndReason
 from proxy.shm.shared_cluster_state import PEERS_RESYNC_PENDING
 from tests.support.calls.bench import records
 from tests.support.cluster.peer_states import set_peer_state
@@ -66,3 +69,20 @@ def test_retransmission_after_a_crash_keeps_its_record(node: Node) -> None:
     node.crash(resumes=False)
     node.receive(invite, source="192.0.2.1:5060")
     assert len(records(node.world.dialog_table)) == 1
+
+
+@pytest.mark.parametrize("is_other_call", [False, True])
+def test_answer_of_an_unreplicated_call_is_stored_beside_a_tombstone_with_its_identifiers(node: Node, is_other_call):
+    """The peer needs the gateway's address for its BYE."""
+    invite = node.dial("+4930")
+    node.answer(invite, 200)
+    node.dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
+    did = node.dialog.did
+    node.dialog.remove()
+    node.crash(resumes=False)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
+    if is_other_call:
+        invite.data = invite.data.replace(did, did[:-1] + (b"2" if did.endswith(b"1") else b"1"))
+    node.answer(invite, 200)
+    rows = iter_inactive_records(node.world.dialog_table)
+    assert sum(is_deferred_message_record(record) for _, record in rows) == is_other_call
