@@ -255,6 +255,8 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         )
     elif flags & FLAG_END_INFERRED_FROM_TIMEOUT:
         line.add(b',"inferred":["end"]')
+    elif cause and get_u16(p, END_REASON_OFFSET) == EndReason.SETUP_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET):
+        line.add(b',"inferred":["end"]')  # the server has missed the final response, which may have been a 2xx
     return 0
 
 

@@ -100,4 +100,5 @@ class CallDetailRecord(TypedDict):
 
     inferred: NotRequired[list[Any]]
     """`answer`, `end` or both, if no message proves them: [the gateway lost the call](#agreement-with-the-carrier),
-    or [a cluster node concluded them](#cdrs-in-a-cluster)."""
+    the server [missed the call's end](#calls-that-end-during-an-outage), or
+    [a cluster node concluded them](#cdrs-in-a-cluster)."""

@@ -40,7 +40,7 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
 
 
 def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path) -> None:
-    for scenario in (*SCENARIOS[:30], *map(Scenario.from_seed, (68, 50502, 200431))):
+    for scenario in (*SCENARIOS[:30], *map(Scenario.from_seed, (68, 50502, 200431, 201876))):
         assert Simulation(scenario._replace(has_replays=True), tmp_path).run() == [], scenario
 
 

@@ -7,6 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.account import extract_user_at_host
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.ended_call import build_call_history_entry, encode_call_event
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
@@ -103,3 +104,12 @@ def test_address_is_extracted_from_uri(uri, address):
 def test_answered_call_has_a_cause_only_after_a_fault(fields, cause):
     record = DialogRecord(b"c\0t", **{"created_ms": 1_000, "answered_ms": 2_000, "ended_ms": 9_000, **fields})
     assert build_call_history_entry(record).cause == cause
+
+
+@pytest.mark.parametrize(
+    ("reason", "answered_ms", "inferred"),
+    [(EndReason.SETUP_TIMEOUT, 0, ["end"]), (EndReason.SETUP_TIMEOUT, 2_000, None), (EndReason.FAILED, 0, None)],
+)
+def test_end_is_inferred_if_the_final_response_was_missed(reason, answered_ms, inferred):
+    times = {"created_ms": 1_000, "answered_ms": answered_ms, "ended_ms": 90_000}
+    assert build_cdr(DialogRecord(b"c\0t", end_reason=reason, end_code=408, **times)).get("inferred") == inferred
