@@ -19,6 +19,7 @@ _MIN_GAP: Final = 1_000
 # The gap grows with the call's age, so it also exceeds one that the peer has left without replicating it.
 _GAP_PER_SECOND: Final = 10
 _MAX_TAG_BYTES: Final = 64
+_REJECTED: Final = 1 << 64  # in place of a tenure: the party has rejected a CSeq, so the next one needs a gap
 
 
 def is_cseq_uncertain(party: Party) -> bool:
@@ -28,7 +29,17 @@ def is_cseq_uncertain(party: Party) -> bool:
         return False
     epoch = call.sharing_tag_epoch()
     is_taken_over = version_timestamp_ms(epoch) > call.created_ms if epoch else call.node != call.store.rules.node_id
-    return is_taken_over and _read_entry(party)[0] != _read_tenure(party)
+    tenure = _read_entry(party)[0]
+    return tenure == _REJECTED or (is_taken_over and tenure != _read_tenure(party))
+
+
+def note_rejected_cseq(party: Party) -> bool:
+    """Ask for a gap after a 500, once per tenure. In a split brain, the peer may have taken the call over unnoticed."""
+    tenure, first_cseq = _read_entry(party)
+    if tenure == _read_tenure(party) or not party.dialog.store.may_lack_peer_changes():
+        return False
+    party.dialog.put_entry(CSEQ_GAPS_FIELD, _name_entry(party), b"%d %d" % (_REJECTED, first_cseq))
+    return True
 
 
 def skip_uncertain_cseqs(party: Party, last_cseq: int) -> int:

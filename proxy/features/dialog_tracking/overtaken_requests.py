@@ -8,7 +8,7 @@ from proxy.core.cseq import increase_cseq, outgoing_cseq
 from proxy.core.fork import Fork
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.dialog.cseq_gap import is_cseq_uncertain
+from proxy.dialog.cseq_gap import note_rejected_cseq
 from proxy.dialog.cseq_shift import allocate_cseq
 
 _STATUS_OUT_OF_ORDER: Final = 500  # RFC 3261 §12.2.2
@@ -22,7 +22,12 @@ class OvertakenRequests(Feature):
     """
 
     def on_all_branches_failed(self, request: ServerRequest, fork: Fork, now: float) -> bool:
-        """Forward a BYE, re-INVITE or UPDATE that was rejected as out of order again, with the next CSeq."""
+        """Forward a BYE, re-INVITE or UPDATE that was rejected as out of order again, with the next CSeq.
+
+        A re-INVITE that could not be sent without the virtual IP is left to the next holder of that address.
+        """
+        if fork.is_in_dialog and fork.discard_if_owned_by_another_worker():
+            return True
         forwarding = fork.forwarding
         dialog, message = forwarding.dialog, forwarding.message
         if not fork.branches or fork.branches[-1].status != _STATUS_OUT_OF_ORDER or fork.cancelled:
@@ -33,7 +38,7 @@ class OvertakenRequests(Feature):
             return False  # the sender's own later request has overtaken it
         recipient = dialog.recipient()
         sent_cseq = outgoing_cseq(forwarding) if forwarding.original_cseq else message.cseq
-        is_overtaken = sent_cseq < recipient.own_cseq or is_cseq_uncertain(recipient)
+        is_overtaken = sent_cseq < recipient.own_cseq or recipient.update(note_rejected_cseq)
         if not is_overtaken or not (cseq := recipient.update(allocate_cseq, message.cseq)):
             return False
         increase_cseq(forwarding, cseq - message.cseq)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.deferred_messages import is_deferred_message_record
-from proxy.dialog.inactive_records import iter_inactive_records
+from proxy.dialog.inactive_records import scan_inactive_records
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.shm.shared_cluster_state import PEERS_RESYNC_PENDING
 from tests.support.calls.bench import records
@@ -84,5 +84,5 @@ def test_answer_of_an_unreplicated_call_is_stored_beside_a_tombstone_with_its_id
     if is_other_call:
         invite.data = invite.data.replace(did, did[:-1] + (b"2" if did.endswith(b"1") else b"1"))
     node.answer(invite, 200)
-    rows = iter_inactive_records(node.world.dialog_table)
+    rows, _ = scan_inactive_records(node.world.dialog_table, 0, node.world.dialog_table.capacity)
     assert sum(is_deferred_message_record(record) for _, record in rows) == is_other_call
