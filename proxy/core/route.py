@@ -37,11 +37,7 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
     routes: list[NameAddr] = parse_routes(forwarding_state.message.values(ROUTE))
     identity = forwarding_state.worker.server_identity
     request_uri = parse_uri(forwarding_state.request_uri)
-    if (
-        routes
-        and _is_own_record_route(identity, request_uri)
-        and not _is_contact_of_other_call(identity, request_uri, routes)
-    ):
+    if routes and _is_own_record_route(identity, request_uri) and not _is_bridged_uri(identity, request_uri, routes):
         # a strict router put our Record-Route into the Request-URI and the target last
         cookie_seen = _has_valid_route_signature(forwarding_state, request_uri)
         forwarding_state.request_uri = routes.pop().uri
@@ -136,7 +132,7 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
     )
 
 
-def _is_contact_of_other_call(identity: ServerIdentity, uri: Uri, routes: list[NameAddr]) -> bool:
+def _is_bridged_uri(identity: ServerIdentity, uri: Uri, routes: list[NameAddr]) -> bool:
     """Return True for a masked Contact of this server that a server further on has passed through a bridge."""
     return uri.param(b"th") is not None and not identity.is_ours(parse_uri(routes[-1].uri))
 

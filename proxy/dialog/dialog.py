@@ -43,6 +43,7 @@ from proxy.dialog.optional_fields import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     REJECTED_BY_FIELD,
+    SETUP_STATE_FIELD,
 )
 from proxy.dialog.pending_byes import mark_byes_pending
 from proxy.dialog.reachability import put_address_time_ms
@@ -643,7 +644,10 @@ def _extend_setup_deadline(dialog: Dialog) -> bool:
 
 
 def _apply_optional_field(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
-    return mutable_copy_with_optional_field(dialog.encoded_record, len(dialog.encoded_record), name, value)
+    record = dialog.encoded_record
+    if dialog.staged_optional_fields and value and name == SETUP_STATE_FIELD and get_u64(record, ANSWERED_MS_OFFSET):
+        dialog.staged_optional_fields = None  # a branch that starts after the answer does not change the CDR
+    return mutable_copy_with_optional_field(record, len(record), name, value)
 
 
 def _add_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:

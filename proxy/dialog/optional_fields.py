@@ -94,7 +94,7 @@ SDP_ORIGINS_FIELD: Final = _declare(b"origins", MergeRule.WITH_MOVE)  # the o= l
 SOLICITED_OFFERS_FIELD: Final = _declare(b"solicited")
 # the CSeq and SDP of the ACKs that another worker or node could not derive from a retransmitted 2xx
 OWN_ACKS_FIELD: Final = _declare(b"acks")
-CSEQ_GAPS_FIELD: Final = _declare(b"gaps")  # see cseq_gap.py
+CSEQ_GAPS_FIELD: Final = _declare(b"gaps")  # see cseq_shift.py
 DEPENDENT_LEGS_FIELD: Final = _declare(b"legs")  # the keys of the calls that end with this one
 
 # Transfers and parking (bridge.py)

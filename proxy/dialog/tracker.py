@@ -99,13 +99,11 @@ class DialogTracker:
     ) -> Dialog | None:
         """Create the dialog record for an initial INVITE; return None if the table is full.
 
-        `source` is the INVITE's source address, `nat_address` the caller's real address if it
-        differs from its Contact, and `optional_fields` the encoded optional fields known so far.
+        `nat_address` is the caller's real address if it differs from its Contact. `optional_fields` are encoded.
 
-        A retransmission that reaches a replacement worker gets the existing dialog, restarted with
-        the same ID if it has failed. Any other INVITE with that Call-ID and tag is a separate call,
-        such as a second branch forked upstream. A late retransmission raises `PolicyAborted`.
-        `reload_count` is 0 only in a dialog whose record has been written now.
+        A retransmission that reaches a replacement worker gets the existing dialog, with `reload_count` 1, or restarts
+        it with the same ID if it has failed. Any other INVITE with that Call-ID and tag is a separate call, such as a
+        second branch forked upstream. A late retransmission raises `PolicyAborted`.
         """
         store = self.store
         key = dialog_key(invite.call_id, invite.from_tag)

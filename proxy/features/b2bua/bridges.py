@@ -28,8 +28,7 @@ from proxy.dialog.bridge import (
     TransfereeState,
     TransferState,
 )
-from proxy.dialog.cseq_gap import is_unrecorded_request
-from proxy.dialog.cseq_shift import cseq_before_forwarding
+from proxy.dialog.cseq_shift import cseq_before_forwarding, is_unrecorded_request
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_RECORDER_LEG
 from proxy.dialog.local_requests import build_from_and_to_headers

@@ -17,8 +17,12 @@ from proxy.core.cseq import (
     read_cseq_offset,
 )
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.cseq_gap import is_after_gap
-from proxy.dialog.cseq_shift import cseq_before_forwarding, set_initial_cseq_shift, translate_cseq_for_forwarding
+from proxy.dialog.cseq_shift import (
+    cseq_before_forwarding,
+    is_after_gap,
+    set_initial_cseq_shift,
+    translate_cseq_for_forwarding,
+)
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ

@@ -8,8 +8,7 @@ from proxy.core.cseq import increase_cseq, outgoing_cseq
 from proxy.core.fork import Fork
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.dialog.cseq_gap import note_rejected_cseq
-from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.cseq_shift import allocate_cseq, note_rejected_cseq
 
 _STATUS_OUT_OF_ORDER: Final = 500  # RFC 3261 §12.2.2
 

@@ -6,7 +6,6 @@ from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.fields cimport mutable_copy_with_optional_field
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address
@@ -16,13 +15,11 @@ from proxy.transaction.layer cimport Transaction
 cdef bytes SETUP_STATE_FIELD, FAILURE_RESPONSE_FIELD, EMPTY_BYTES
 cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, _ENCODED_CALL_FIXED_PART_BYTES
 cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES, _MAX_FINAL_RESPONSE_BYTES
-cdef int LISTENER_ID_FOR_OWN_REQUESTS, ANSWERED_MS_OFFSET
+cdef int LISTENER_ID_FOR_OWN_REQUESTS
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch, branch=Branch)
 cpdef store_pending_invite_state(Dialog dialog, Fork fork, unsigned int worker_pid)
-@cython.locals(record=bytes)
-cpdef bytearray _put_setup_state(Dialog dialog, bytes encoded)
 @cython.locals(branch=Branch)
 cdef _store_remote_phones(Dialog dialog, Fork fork)
 cpdef remove_pending_invite_on_next_write(Dialog dialog)

@@ -33,8 +33,6 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import mutable_copy_with_optional_field
-from proxy.dialog.layout import ANSWERED_MS_OFFSET
 from proxy.dialog.optional_fields import (
     CALLED_NUMBER_FIELD,
     CALLER_REASON_FIELD,
@@ -137,18 +135,10 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
             break
     if fork.cancelled and fork.cancel_reason_headers:
         dialog.queue_optional_field_for_next_write(CALLER_REASON_FIELD, join_reason_lines(fork.cancel_reason_headers))
-    dialog.commit_change(_put_setup_state, (dialog, encoded), False)
+    dialog.set_optional_field(SETUP_STATE_FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.staged_optional_fields = None
         remove_pending_invite_state(dialog)
-
-
-def _put_setup_state(dialog: Dialog, encoded: bytes) -> bytearray | None:
-    """Return the record with this setup state. A branch that starts after the answer does not change the CDR."""
-    record = dialog.encoded_record
-    if get_u64(record, ANSWERED_MS_OFFSET):
-        dialog.staged_optional_fields = None
-    return mutable_copy_with_optional_field(record, len(record), SETUP_STATE_FIELD, encoded)
 
 
 def _store_remote_phones(dialog: Dialog, fork: Fork) -> None:

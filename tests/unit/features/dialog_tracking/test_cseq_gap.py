@@ -53,12 +53,15 @@ def test_gap_exceeds_that_of_a_peer_which_has_replicated_nothing(node: Node) -> 
     assert ping(node) > max(lost_cseqs)
 
 
+@pytest.mark.parametrize("state", [PEERS_IN_SYNC, PEERS_RESYNC_PENDING])
 @pytest.mark.parametrize("has_moved", [False, True])
-def test_bye_that_is_out_of_order_after_a_takeover_is_sent_again(node: Node, has_moved: bool) -> None:
+def test_rejected_bye_is_sent_once_more_while_the_peer_is_unreachable(node: Node, has_moved: bool, state: int) -> None:
+    """In a split brain, the peer may have had the call although this node has kept the address."""
     answer = connect(node)
-    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
+    set_peer_state(node.cluster, state)
     if has_moved:
         take_over(node)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     repeated = requests(node.answer(bye, 500), "BYE")
-    assert [each.message.cseq - bye.message.cseq for each in repeated] == [1_021] * has_moved
+    assert [each.message.cseq - bye.message.cseq for each in repeated] == [1_021] * (state == PEERS_RESYNC_PENDING)
+    assert not any(requests(node.answer(each, 500), "BYE") for each in repeated)
