@@ -196,6 +196,12 @@ def test_some_node_serves_on_ordinary_networks(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.xfail(reason="the standby counts as cut off every 1.5 s, which restarts its wait of 3 s", strict=True)
+def test_standby_that_reaches_only_a_slow_witness_takes_over(simulate):
+    result = simulate("121266", module="availability")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.parametrize(
     ("sabotage", "trials", "violation"),
     [
