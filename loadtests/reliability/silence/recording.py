@@ -13,8 +13,8 @@ may have arrived in a pause. After a fault, the server's account of the gap must
 
 With --calls, that many calls are recorded while the active node and its relay lose power.
 
-Exit status: 1 if a check fails, a call is unrecorded for more than 3 s after the power failure, or its account is more
-than 2 s off. 77 if namespaces are not permitted.
+Exit status: 1 if a check fails, a call is unrecorded for more than 3 s after a fault, or its account is more than
+2 s off. 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class _Trial:
         self._pair, self._parties, self._traffic, self._recorders = pair, parties, parties.traffic, recorders
         self._conversations: list[Conversation] = []
         self._missed_s: dict[Conversation, float] = {}  # in the power failure
+        self._longest_missed_s: dict[str, float] = {}  # by fault of the matrix
         self._account_errors_s = [0.0]
         self.violations: list[Violation] = []
 
@@ -145,7 +146,7 @@ class _Trial:
         faults = dict(self._list_faults())
         for index, (name, fault) in enumerate(faults.items()):
             self._run_fault(name, fault, halves[1 - index % 2], halves[index % 2])
-        return {"events": [*EVENTS], "faults": [*faults]}
+        return {"events": [*EVENTS], "longest_unrecorded_s": self._longest_missed_s}
 
     def _run_fault(
         self, name: str, fault: Callable[[], None], paused: list[Conversation], recorded: list[Conversation]
@@ -159,6 +160,9 @@ class _Trial:
         for each in recorded:
             missed_s = count_silence_s(_list_receptions(each, sessions[each]), period)
             self._compare(name, each, after_s[each] - before_s[each], missed_s)
+            self._longest_missed_s[name] = max(self._longest_missed_s.get(name, 0.0), round(missed_s, 2))
+            if missed_s > _MAX_UNRECORDED_S:
+                self._fail(f"unrecorded for {missed_s:.1f} s after {name}", [each])
 
     def _read_unrecorded_s(self, conversations: list[Conversation]) -> dict[Conversation, float]:
         seconds = {}
