@@ -31,14 +31,13 @@ SAMPLE_OVERRIDES = {
     ("node", "runtime_dir"): "../var",
     ("node", "protected_mode"): True,
     ("auth", "algorithms"): ["MD5"],
-    ("auth", "allow_rfc2069"): True,
     ("control", "token_closes_mi"): True,
     ("routing", "script"): "routing.py",
 }
 FILE_HEADER = """\
 # All sipherd settings with their defaults. Only `domains`, `runtime_dir`, `protected_mode`, `script`,
-# `algorithms`, `allow_rfc2069` and `token_closes_mi` differ, so keep these seven. You can omit any
-# other setting that you do not change.
+# `algorithms` and `token_closes_mi` differ, so keep these six. You can omit any other setting that
+# you do not change.
 # Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
 # every error with its line number.
 # Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations
