@@ -742,7 +742,7 @@ async def _require_own_address(
 
     Otherwise reject the request with 403, or with 503 if the database lookup failed, and return False.
     """
-    is_call = request.forwarding.is_invite and not request.in_dialog and not is_register
+    is_call = request.forwarding.is_invite and not request.in_dialog
     received = (claimed_caller_uri(request.message) if is_call else None) or uri  # before `move_to_dialled_domain`
     # an anonymous caller has no AoR whose ownership could be checked
     is_owner: bool | None = auth.is_uri_of_user(request, user, uri) or (not is_register and is_anonymous_uri(uri))

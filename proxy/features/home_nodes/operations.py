@@ -36,8 +36,9 @@ def is_tracked_elsewhere(worker: WorkerContext, call: Dialog) -> bool:
 def find_home_of_replica(worker: WorkerContext, call: Dialog) -> bytes:
     """Return the address of the node that tracks a call elsewhere; empty if it is unknown or this node's own."""
     router = worker.features.get(RegistrarNodeRouter)
-    is_remote = router is not None and is_tracked_elsewhere(worker, call)
-    return router.peer_addresses.get(call.owner_node, b"") if router is not None and is_remote else b""
+    if router is None or not is_tracked_elsewhere(worker, call):
+        return b""
+    return router.peer_addresses.get(call.owner_node, b"")
 
 
 def mask_call_id(request: ProxyRequest) -> None:
