@@ -80,7 +80,7 @@ def _next_bye_check_time(record: DialogView, now: int) -> int:
 
 
 def reason_to_end_call_now(record: DialogView, now: int, intervals: DialogTimerSettings) -> EndReason:
-    """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
+    """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may continue."""
     if not record.is_live:
         return _NO_REASON
     if record.has_flag(FLAG_END_REQUESTED):

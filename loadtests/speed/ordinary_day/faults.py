@@ -1,4 +1,4 @@
-"""Let a relay or the active node fail in a pair's busy hour, with the relays on machines of their own.
+"""Measures the failure of a relay or of the active node in a pair's busy hour. The relays have their own machines.
 
     python -m loadtests.speed.ordinary_day.faults --fault relay
     python -m loadtests.speed.ordinary_day.faults --fault node

@@ -29,7 +29,7 @@ _CHECK_INTERVAL_S: Final = 1.0
 
 
 def stage_pending_cancels(dialog: Dialog, fork: Fork, answering: Branch | None) -> None:
-    """Have the next write store the CANCELs of a fork's open branches, except that which has sent the 2xx."""
+    """Stage the CANCELs of a fork's open branches for the next write, except for the branch that has sent the 2xx."""
     listeners, encoded = fork.worker.server_identity.listeners, b""
     branches = [branch for branch in fork.branches if branch is not answering and _may_be_ringing(branch)]
     for branch in branches:

@@ -41,7 +41,7 @@ def is_media_anchored(dialog: Dialog) -> bool:
 
 
 class Mover:
-    """What anchoring asks of `features/media_moves`. This base class does nothing, for a worker that moves no calls."""
+    """The interface of `features/media_moves`. A worker that moves no calls has this base class, which does nothing."""
 
     def request_check(self, call: Dialog) -> None:
         """Have a call's relays checked, and the call moved if necessary."""

@@ -104,7 +104,7 @@ class MoveJob(ConversationJob):
         return is_unchanged
 
     def on_finished(self) -> None:
-        """Let the mover start another job for the conversation."""
+        """Unregister this job, so that the mover can start another for the conversation."""
         self.mover.on_move_job_finished(self.key)
 
     def store(self, change: RecordChange | None = None) -> None:

@@ -45,7 +45,7 @@ class _RecordingJob(CallJob):
             await self.sleep(max(delay_ms, _MIN_DELAY_MS) / 1_000)
 
     def priority(self) -> Priority:
-        """Let moves restore the parties' own audio first. A step that may have to stop the audio never waits."""
+        """Return a priority below that of moves, unless the step may have to stop the recorder's audio."""
         has_backlog = self.worker.features[JobRunner].has_backlog
         call = self._recordings.legs.client.load_owned_dialog(self._key) if has_backlog else None
         state = load_recording(call) if call is not None and call.is_live and not call.has_bridge_state() else None

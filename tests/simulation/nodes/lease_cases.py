@@ -267,7 +267,7 @@ def last_node_has_bursts_of_traffic(pair: Pair) -> None:
 
 
 def last_node_loses_its_gateways(pair: Pair) -> None:
-    """Where only they responded, the node doubts its firewall once, until a trial finds the phones."""
+    """If only the gateways gave round trips, the node releases the address once, and a trial then finds the phones."""
     _leave_holder_alone(pair)
     pair.network.do_gateways_respond = False
     pair.wait(13)
