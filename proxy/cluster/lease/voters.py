@@ -11,6 +11,10 @@ from proxy.cluster.lease.timing import CANDIDATE_SILENCE_MS, LEASE_MS, NEVER, RE
 
 WITNESS_KEY_TTL_MS: Final = LEASE_MS + 100
 _WITNESS_ABSENT_AFTER_MS: Final = 800
+# Between these delays, a witness stays fast or slow. If it changed with each response, a node that reaches nothing else
+# would count as cut off again and again.
+_FAST_WITNESS_MS: Final = RENEWAL_INTERVAL_MS + RENEWAL_INTERVAL_MS // 4
+_SLOW_WITNESS_MS: Final = CANDIDATE_SILENCE_MS - RENEWAL_INTERVAL_MS // 2
 _NO_CLAIM: Final = Claim()
 
 
@@ -68,21 +72,18 @@ class WitnessVoter:
 
     def __init__(self) -> None:
         self.response = WitnessResponse()
+        self.is_fast = False  # its responses are there when the next request is due, which is when they are collected
         self._received_at = NEVER
 
     def on_response(self, response: WitnessResponse, now: int) -> None:
         """Store a response."""
         self.response = response
+        self.is_fast = now - response.sent_at < (_SLOW_WITNESS_MS if self.is_fast else _FAST_WITNESS_MS)
         self._received_at = now
 
     def is_responding(self, now: int) -> bool:
         """Return True if a response has arrived recently."""
         return now - self._received_at < _WITNESS_ABSENT_AFTER_MS
-
-    @property
-    def is_fast(self) -> bool:
-        """True if the latest response was there when the next request was due, which is when it is collected."""
-        return self._received_at - self.response.sent_at < CANDIDATE_SILENCE_MS - RENEWAL_INTERVAL_MS // 2
 
     def find_owner(self, now: int) -> int:
         """Return the node whose key has not expired, or 0."""

@@ -191,14 +191,8 @@ def test_the_right_node_holds_the_lease(simulate):
 
 
 def test_some_node_serves_on_ordinary_networks(simulate):
-    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472")
+    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472", "121266")
     result = simulate("--pairs", f"0-{sized(9, full=499)}", *former_failures, module="availability")
-    assert result.returncode == 0, result.stdout + result.stderr
-
-
-@pytest.mark.xfail(reason="the standby counts as cut off every 1.5 s, which restarts its wait of 3 s", strict=True)
-def test_standby_that_reaches_only_a_slow_witness_takes_over(simulate):
-    result = simulate("121266", module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
