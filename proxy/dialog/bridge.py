@@ -7,9 +7,11 @@ party of one call then go to the remaining party of the other.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import Field, dataclass, fields
 from enum import Enum
 from functools import cache, lru_cache
+from operator import attrgetter
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -48,25 +50,30 @@ class SerializableDialogData:
     def _stored_fields(cls) -> dict[bytes, Field[Any]]:
         return {cls.STORED_NAME_BY_FIELD.get(item.name, item.name).encode(): item for item in fields(cls)}
 
+    @classmethod
+    @cache
+    def _values_getter(cls) -> Callable[[SerializableDialogData], tuple[Any, ...]]:
+        return attrgetter(*(item.name for item in fields(cls)))
+
     def encode(self) -> bytes:
         """Serialize the fields as name/value pairs, omitting empty ones."""
-        values = [(key, getattr(self, field.name)) for key, field in self._stored_fields().items()]
+        values = zip(self._stored_fields(), self._values_getter()(self), strict=True)
         return encode_pairs([(key, item if isinstance(item, bytes) else b"%d" % item) for key, item in values if item])
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        return cls(**cls._decode_values(data))
+        return cls(*cls._decode_values(data))
 
     @classmethod
     @lru_cache(maxsize=256)  # one step of a call reads the same state many times
-    def _decode_values(cls, data: bytes) -> dict[str, Any]:
+    def _decode_values(cls, data: bytes) -> tuple[Any, ...]:
         field_by_name = cls._stored_fields()
         values: dict[str, Any] = {}
         for key, value in decode_pairs(data):
             if field := field_by_name.get(key):
                 values[field.name] = value if field.type == "bytes" else int(value)
-        return values
+        return cls._values_getter()(cls(**values))
 
 
 @dataclass(slots=True)

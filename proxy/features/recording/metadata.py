@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote_from_bytes
 from uuid import NAMESPACE_URL, uuid5
-from xml.etree.ElementTree import Element, SubElement, tostring
+from xml.sax.saxutils import escape
 
 _NAMESPACE: Final = "urn:ietf:params:xml:ns:recording:1"
 _PART_HEADERS: Final = b"Content-Type: application/rs-metadata+xml\r\nContent-Disposition: recording-session\r\n\r\n"
@@ -36,43 +36,43 @@ def derive_id(*parts: bytes) -> bytes:
 @lru_cache(maxsize=256)  # each step compares it with what the recorder has
 def build_metadata_part(session_id: bytes, call_id: bytes, start_ms: int, *participants: Participant) -> bytes:
     """Return the metadata with its MIME headers. The participants are in the order of their streams' labels."""
-    session = session_id.decode()
+    session = escape(session_id.decode(), {'"': "&quot;"})
     ids = [derive_id(session_id, each.key).decode() for each in participants]
     streams = [derive_id(session_id, b"stream %d" % index).decode() for index in range(len(participants))]
-    root = Element("recording", xmlns=_NAMESPACE)
-    _add(root, "datamode", "complete")
-    element = _add(root, "session", session_id=session)
-    _add(element, "sipSessionID", _as_text(call_id))
-    _add(element, "start-time", _format_time(start_ms))
+    start = _format_time(start_ms)
+    elements = [
+        "<datamode>complete</datamode>",
+        f'<session session_id="{session}">',
+        f"<sipSessionID>{_as_text(call_id)}</sipSessionID><start-time>{start}</start-time></session>",
+    ]
     for participant_id, participant in zip(ids, participants, strict=True):
-        element = _add(_add(root, "participant", participant_id=participant_id), "nameID", aor=_as_uri(participant.uri))
-        if participant.name:
-            _add(element, "name", _as_text(participant.name))
+        elements.append(f'<participant participant_id="{participant_id}">{_format_name(participant)}</participant>')
     for label, stream_id in enumerate(streams, 1):
-        _add(_add(root, "stream", stream_id=stream_id, session_id=session), "label", str(label))
-    _add(_add(root, "sessionrecordingassoc", session_id=session), "associate-time", _format_time(start_ms))
+        elements.append(f'<stream stream_id="{stream_id}" session_id="{session}"><label>{label}</label></stream>')
+    elements.append(f'<sessionrecordingassoc session_id="{session}">')
+    elements.append(f"<associate-time>{start}</associate-time></sessionrecordingassoc>")
     for participant_id, participant in zip(ids, participants, strict=True):
-        element = _add(root, "participantsessionassoc", participant_id=participant_id, session_id=session)
-        _add(element, "associate-time", _format_time(participant.joined_ms))
+        elements.append(f'<participantsessionassoc participant_id="{participant_id}" session_id="{session}">')
+        elements.append(f"<associate-time>{_format_time(participant.joined_ms)}</associate-time>")
+        elements.append("</participantsessionassoc>")
     for participant_id, sent, received in zip(ids, streams, streams[::-1], strict=True):
-        element = _add(root, "participantstreamassoc", participant_id=participant_id)
-        _add(element, "send", sent)
-        _add(element, "recv", received)
-    return _PART_HEADERS + b'<?xml version="1.0" encoding="UTF-8"?>\r\n' + tostring(root, "unicode").encode()
+        elements.append(f'<participantstreamassoc participant_id="{participant_id}">')
+        elements.append(f"<send>{sent}</send><recv>{received}</recv></participantstreamassoc>")
+    root = f'<recording xmlns="{_NAMESPACE}">{"".join(elements)}</recording>'
+    return _PART_HEADERS + b'<?xml version="1.0" encoding="UTF-8"?>\r\n' + root.encode()
 
 
-def _add(parent: Element, tag: str, text: str = "", **attributes: str) -> Element:
-    element = SubElement(parent, tag, attributes)
-    element.text = text
-    return element
+def _format_name(participant: Participant) -> str:
+    start_tag = f'<nameID aor="{_as_uri(participant.uri)}"'
+    return f"{start_tag}><name>{_as_text(participant.name)}</name></nameID>" if participant.name else f"{start_tag} />"
 
 
 def _as_text(value: bytes) -> str:
-    return _NOT_TEXT.sub("\ufffd", value.decode("utf-8", "replace"))
+    return escape(_NOT_TEXT.sub("\ufffd", value.decode("utf-8", "replace")))
 
 
 def _as_uri(uri: bytes) -> str:
-    return _STRAY_PERCENT_SIGN.sub("%25", quote_from_bytes(uri, _URI_PUNCTUATION))
+    return escape(_STRAY_PERCENT_SIGN.sub("%25", quote_from_bytes(uri, _URI_PUNCTUATION)))
 
 
 def _format_time(unix_ms: int) -> str:

@@ -37,11 +37,13 @@ class _RecordingJob(CallJob):
         super().__init__(recordings.worker)
         self._recordings = recordings
         self._key = key
+        self.has_event = True  # False while the next step only repeats the checks
         self.recording_step = RecordingStep(recordings.legs, key, partial(recordings.schedule, key))
 
     async def run(self) -> None:
         """Take the step after each `wake`, and when the step itself asks for that."""
         while (delay_ms := await self.recording_step.run()) != NEVER or self.is_wake_requested:
+            self.has_event = self.is_wake_requested
             await self.sleep(max(delay_ms, _MIN_DELAY_MS) / 1_000)
 
     def priority(self) -> Priority:
@@ -49,7 +51,9 @@ class _RecordingJob(CallJob):
         has_backlog = self.worker.features[JobRunner].has_backlog
         call = self._recordings.legs.client.load_owned_dialog(self._key) if has_backlog else None
         state = load_recording(call) if call is not None and call.is_live and not call.has_bridge_state() else None
-        return Priority.IMMEDIATE if state is None or state.wants_pause else Priority.NORMAL
+        if state is None or state.wants_pause:
+            return Priority.IMMEDIATE
+        return Priority.NORMAL if self.has_event else Priority.OPTIONAL
 
     def on_finished(self) -> None:
         """Forget the job, so that the next event starts afresh."""
@@ -72,6 +76,7 @@ class Recordings(CallObserver, EarlyAnswerObserver):
     def schedule(self, key: bytes, delay_ms: int = 0) -> None:
         """Take the step of one of this worker's calls within `delay_ms`, but after the current event."""
         if (job := self.jobs.get(key)) is not None:
+            job.has_event = True
             job.wake(delay_ms / 1_000)
         else:
             self.follow_forwarded_requests()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
@@ -41,6 +42,7 @@ def list_suites(sdp: bytes) -> list[bytes]:
     return [suite for _, suite, _ in _CRYPTO_LINE.findall(sdp)]
 
 
+@lru_cache(maxsize=256)  # one step reads the same SDPs several times
 def find_address(sdp: bytes) -> str:
     """Return the address of an SDP's first audio stream that has one; empty if there is none."""
     addresses = (each.address for each in parse_sdp(sdp).streams if each.kind == "audio" and each.port)

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from proxy.core.async_operations import AsyncOperation
+from proxy.core.call_jobs import JobRunner
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording, put_recording
 from proxy.dialog.states import EndReason
@@ -141,22 +142,32 @@ class RecordingStep:
 
     def _enter_wanted_phase(self, recorded: RecordedCall) -> bool:
         """Book a pause, its end, or the lack of subscriptions. Return False if the write has failed."""
+        state = recorded.state
         if recorded.is_idle:
-            return self._accounts.enter(RecordingPhase.IDLE)
-        if recorded.is_paused:
-            return self._accounts.enter(RecordingPhase.PAUSED)
-        is_recording = recorded.state.phase == RecordingPhase.RECORDING and recorded.state.source_tags
-        return bool(is_recording) or self._accounts.enter(RecordingPhase.UNRECORDED)
+            phase = RecordingPhase.IDLE
+        elif recorded.is_paused:
+            phase = RecordingPhase.PAUSED
+        elif state.phase == RecordingPhase.RECORDING and state.source_tags:
+            return True
+        else:
+            phase = RecordingPhase.UNRECORDED
+        is_booked = state.phase == phase == RecordingPhase.UNRECORDED and state.needs_evidence
+        return bool(is_booked) or self._accounts.enter(phase)
 
     # -- the evidence -----------------------------------------------------------------------------
+
+    @property
+    def _is_busy(self) -> bool:
+        """True while checks should leave the worker and the relays to calls that lack their audio or recording."""
+        media = self._worker.features.get(MediaAnchor)
+        is_relay_busy = media is not None and len(media.relay_client.pending_commands) > _MAX_PENDING_RELAY_COMMANDS
+        return is_relay_busy or self._worker.features[JobRunner].has_backlog
 
     def _check(self, recorded: RecordedCall) -> None:
         """Ask the relay and the recorder for evidence, count a gap, and end a call whose gap is too long."""
         state, now_ms = recorded.state, self._worker.wall_ms
-        media = self._worker.features.get(MediaAnchor)
-        is_busy = media is not None and len(media.relay_client.pending_commands) > _MAX_PENDING_RELAY_COMMANDS
         self._next_check_ms = self._next_check_ms or now_ms
-        if is_busy and now_ms < self._next_check_ms + CHECK_INTERVAL_MS:
+        if self._is_busy and now_ms < self._next_check_ms + CHECK_INTERVAL_MS:
             return
         self._next_check_ms = now_ms + CHECK_INTERVAL_MS
         if state.phase == RecordingPhase.UNRECORDED:
@@ -345,8 +356,10 @@ class RecordingStep:
                 self._worker.log.warning(event, recorder=session.name, call_id=call.call_id)
             self._accounts.on_subscribed()
             self._audio_check = AudioCheck(subscriptions.tags, is_new=True)
-            self._next_check_ms = self._worker.wall_ms + CHECK_INTERVAL_MS
-            self._check_audio(state)
+            self._next_check_ms = self._worker.wall_ms
+            if not self._is_busy:
+                self._next_check_ms += CHECK_INTERVAL_MS
+                self._check_audio(state)
         return True
 
     async def _request_offer(
