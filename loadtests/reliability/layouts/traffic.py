@@ -74,8 +74,9 @@ async def switch_site(case: Case) -> None:
 
 
 def _is_affected(layout: Layout, fault: str, places: Sequence[int]) -> bool:
-    # In a split brain, a phone that has registered with one node is unknown to the other.
-    is_promised = fault != "split brain" or layout.has_shared_database
+    # While both nodes of a pair serve, a phone that has registered with one is unknown to the other. The fault "rejoin"
+    # checks such phones afterwards. Only a cold standby reads them from the database.
+    is_promised = fault != "split brain" or layout.is_cold
     return bool(fault) and is_promised and places[0] == layout.party_places[-1]
 
 
