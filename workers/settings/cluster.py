@@ -14,14 +14,13 @@ from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.host_values import expand_variables, is_host_name
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
-from workers.settings.secret_values import UNSET_DATABASE_PREFIX
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
-    DatabaseUrl,
     Endpoint,
     FilePath,
     Milliseconds,
     ProbeHost,
+    RedisUrl,
     SettingsSection,
     WholeNumber,
     WholeSeconds,
@@ -130,12 +129,6 @@ def _expand_provisioned_tables(value: object) -> object:
     if isinstance(value, bool):
         return DEFAULT_REPLICATED_TABLES if value else ()
     return value
-
-
-def _validate_witness(url: str | None) -> str | None:
-    if url is not None and not url.startswith(("redis://", "rediss://", UNSET_DATABASE_PREFIX)):
-        raise ValueError('must be a Redis URL: write "redis://192.0.2.3"')
-    return url
 
 
 def _normalize_home_site_address(value: str) -> str:
@@ -307,12 +300,7 @@ class ClusterSettings(ClusterMembershipSettings):
     response only if no peer can have received it; see docs/billing.md#cdrs-in-a-cluster. 0 disables the wait.
     """
 
-    witness: Annotated[
-        DatabaseUrl | None,
-        AfterValidator(_validate_witness),
-        Field(repr=False, examples=["redis://10.0.0.3"]),
-        RELOADABLE,
-    ] = None
+    witness: Annotated[RedisUrl | None, Field(repr=False, examples=["redis://10.0.0.3"]), RELOADABLE] = None
     """A Redis or Valkey server on a third machine, which decides who keeps a virtual IP if the nodes cannot reach each
     other; see docs/ha-virtual-ip.md#add-a-witness. `env:NAME` and `file:NAME` read the URL from an environment variable
     or a file.

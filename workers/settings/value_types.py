@@ -173,6 +173,15 @@ def _resolve_database_url(value: object, info: ValidationInfo) -> object:
     return parse_database_url(value, directory) if isinstance(value, str) else value
 
 
+def _resolve_redis_url(value: object, info: ValidationInfo) -> object:
+    directory: Path = info.context["folder"] if info.context else Path.cwd()
+    if isinstance(value, str) and not is_unset_variable(value):
+        scheme = resolve_secret(value, directory).partition("://")[0].strip().lower()
+        if scheme not in ("redis", "rediss"):
+            raise ValueError('must be a Redis URL: write "redis://192.0.2.3:6379"')
+    return _resolve_database_url(value, info)
+
+
 def _resolve_secret_setting(value: object, info: ValidationInfo) -> object:
     directory: Path = info.context["folder"] if info.context else Path.cwd()
     if isinstance(value, str) and is_unset_variable(value) and _needed_secrets(info) is not NeededSecrets.ALL:
@@ -217,6 +226,7 @@ WssAddress = Annotated[
     Endpoint, BeforeValidator(partial(_parse_listen_address, WSS_PORT)), SettingUnitAnnotation("address")
 ]
 DatabaseUrl = Annotated[StrictStr, BeforeValidator(_resolve_database_url), SettingUnitAnnotation("URL")]
+RedisUrl = Annotated[StrictStr, BeforeValidator(_resolve_redis_url), SettingUnitAnnotation("URL")]
 NameServer = Annotated[Endpoint, BeforeValidator(_parse_name_server), SettingUnitAnnotation("address")]
 ProbeHost = Annotated[Endpoint, BeforeValidator(_parse_probe_host), SettingUnitAnnotation("address")]
 NetworkAddress = Annotated[Network, BeforeValidator(_parse_network), SettingUnitAnnotation("network")]

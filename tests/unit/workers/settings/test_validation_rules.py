@@ -252,6 +252,9 @@ RULES = [
     ('[[tls.more]]\ncertificate = "/dev/null"', "needs certificate, the default", "[tls]"),
     ('[trace]\nhep = "192.0.2.7"', "must have the form", '[trace]\nhep = "udp:192.0.2.7"'),
     ('[webhook]\nsecret = "whsec_MDEyMzQ1Njc4OWFiY2Rl"', "at least 16 bytes", "[webhook]"),
+    (TWO + 'witness = "192.0.2.3:6379"', 'must be a Redis URL: write "redis://',
+     TWO + 'witness = "redis://192.0.2.3:6379"'),
+    (TWO + 'witness = "mysql://192.0.2.3"', "must be a Redis URL", TWO + 'witness = "rediss://192.0.2.3"'),
     ('[webhook]\nsecret = "MDEyMzQ1Njc4OWFiY2RlZg=="', "must be whsec_ followed by",
      '[webhook]\nsecret = "whsec_MDEyMzQ1Njc4OWFiY2RlZg=="'),
 ]
