@@ -235,8 +235,10 @@ async def hang_up_unseen(case: Case, headers: str = "") -> None:
 
 SCENARIOS: Final = {
     "register": Scenario("Registration, NAT keepalives", 2, "binding", register),
-    "two-servers": Scenario("Several flows", 2, "flows", partial(register_everywhere, uses_outbound=False)),
-    "outbound": Scenario("Several flows", 2, "flows", partial(register_everywhere, uses_outbound=True)),
+    "two-servers": Scenario(
+        "One phone with several flows", 2, "flows", partial(register_everywhere, uses_outbound=False)
+    ),
+    "outbound": Scenario("One phone with several flows", 2, "flows", partial(register_everywhere, uses_outbound=True)),
     "trunk": Scenario("Registration with carriers", 1, "binding", register_at_carrier),
     "call": Scenario("Calls, hold, CDRs", 2, "call", call),
     "fork": Scenario("Parallel forking", 3, "call setup", fork),
@@ -254,8 +256,11 @@ SCENARIOS: Final = {
     "limit": Scenario("Concurrent call limits", 2, "call", limit),
     "push": Scenario("Push notifications", 3, "push", push),
     "rest": Scenario("REST provisioning", 2, "user", provision, needs_real_processes=True),
-    "unseen-end": Scenario("An outage is not billed", 2, "outage", hang_up_unseen),
+    "unseen-end": Scenario("Billing of a call that ends during an outage", 2, "outage", hang_up_unseen),
     "unseen-end-no-pings": Scenario(
-        "An outage is not billed", 2, "outage", partial(hang_up_unseen, headers=f"{NO_PINGS_HEADER}: yes\r\n")
+        "Billing of a call that ends during an outage",
+        2,
+        "outage",
+        partial(hang_up_unseen, headers=f"{NO_PINGS_HEADER}: yes\r\n"),
     ),
 }

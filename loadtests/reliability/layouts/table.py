@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import textwrap
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
@@ -15,12 +14,11 @@ PAGE: Final = PROJECT_ROOT / "docs/cluster.md"
 
 def format_table() -> str:
     """Return the tested features, and a table of what the matrix leaves out of a failover."""
-    titles = "; ".join(dict.fromkeys(scenario.feature for scenario in SCENARIOS.values()))
-    features = re.sub(r"\b[A-Z](?=[a-z])", lambda initial: initial[0].lower(), titles)
+    features = [f"- {title}" for title in dict.fromkeys(scenario.feature for scenario in SCENARIOS.values())]
     rows = [f"| {each.title} | {reason} |" for each in LAYOUTS.values() for reason in each.lost_in_failover.values()]
     header = ["| Layout | Exception in a failover |", "|---|---|"]
-    return "\n".join([*textwrap.wrap(f"Tested: {features}.", 140), "", *header, *rows, ""])
+    return "\n".join(["The tested features are:", "", *features, "", *header, *rows, ""])
 
 
 if __name__ == "__main__":
-    PAGE.write_text(re.sub(r"(?s)Tested: .*?(?=\n## )", format_table(), PAGE.read_text(), count=1))
+    PAGE.write_text(re.sub(r"(?s)The tested features are:.*?(?=\n## )", format_table(), PAGE.read_text(), count=1))
