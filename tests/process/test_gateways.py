@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sqlite3
+import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 
@@ -13,7 +15,8 @@ from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage
 from tests.process.cluster_harness import Pair, start_both
-from tests.support.servers.process_harness import SETTINGS, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, wait_for
+from workers.cli.quick_commands import format_result_lines
 from workers.storage.setup import create_tables
 
 POLICY = """
@@ -106,6 +109,19 @@ def change(server: Server, *statements: str) -> None:
     with closing(sqlite3.connect(server.directory / "routes.db")) as database, database:
         for statement in statements:
             database.execute(statement)
+
+
+def test_lcr_rows_in_the_manual_give_the_printed_route(make_server):
+    page = (SOURCES / "docs/lcr.md").read_text()
+    rows = re.search(r"(?s)```sql\n(.*?)```", page)[1]
+    number, printed = re.search(r"\$ sipherd ctl dr_number_routing (\d+)\n((?: {4}.*\n)+)", page).groups()
+    server = make_server(SETTINGS + TABLES, "sip", ROUTED)
+    create_tables(f"sqlite:///{server.directory}/routes.db")
+    change(server, *rows.replace("203.0.113.", "127.0.9.").splitlines())
+    server.start()
+    wait_for(lambda: server.ctl("dr_number_routing", number=number) != "No match")
+    result = server.ctl("dr_number_routing", number=number)
+    assert [*format_result_lines(result)] == textwrap.dedent(printed).splitlines()
 
 
 def test_opensips_tables_route_calls(make_server, carriers):
