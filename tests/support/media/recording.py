@@ -11,7 +11,7 @@ import socket
 import struct
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from email import message_from_bytes
 from functools import partial
 from pathlib import Path
@@ -61,6 +61,19 @@ def _wait_until_read(host: str) -> None:
     pattern = rf"(?m)^ *\d+: {socket.inet_aton(host)[::-1].hex().upper()}:\S+ \S+ \S+ \w+:0*[1-9A-F]"
     deadline = time.monotonic() + _TIMEOUT_S
     while re.search(pattern, Path("/proc/net/udp").read_text()) and time.monotonic() < deadline:
+        time.sleep(0.0002)
+
+
+def _wait_until_asleep(pid: int) -> None:
+    """Wait until no thread of a process is running. On a busy machine, one may still have a packet that it has read."""
+
+    def is_running(thread: Path) -> bool:
+        with suppress(OSError):  # the thread has ended
+            return (thread / "stat").read_text().rpartition(") ")[2].startswith("R")
+        return False
+
+    deadline = time.monotonic() + _TIMEOUT_S
+    while any(map(is_running, Path(f"/proc/{pid}/task").glob("*"))) and time.monotonic() < deadline:
         time.sleep(0.0002)
 
 
@@ -289,9 +302,16 @@ class RecordingOffice(Office):
             self._send_packet(call)
         _wait_until_read(self.relay.host)
         self.relay.ng_command("ping")
-        decoded = {index for each in self.recorders for index in (0, 1) if each.decode(index)}
-        if len(decoded) < len({*talkers} & {*self._speakers}) and not self._is_paused:
+        decoded = self._list_decoded_tracks()
+        expected_count = 0 if self._is_paused else len({*talkers} & {*self._speakers})
+        if len(decoded) < expected_count:
+            _wait_until_asleep(self.relay.process.pid)
+            decoded |= self._list_decoded_tracks()
+        if len(decoded) < expected_count:
             self.missed_s += _SLOT_MS / 1_000
+
+    def _list_decoded_tracks(self) -> set[int]:
+        return {index for each in self.recorders for index in (0, 1) if each.decode(index)}
 
     def _send_packet(self, call: Session) -> None:
         number = self.sequence_by_call[call] = self.sequence_by_call.get(call, 0) + 1
