@@ -15,7 +15,7 @@ from proxy.dialog.optional_fields import (
     LAST_SEEN_FIELD,
 )
 from proxy.dialog.outage import Outage
-from proxy.dialog.states import DialogState
+from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
 from proxy.dialog.view import Party
 
 _ACK_OVERDUE_MS = 1_000  # a single lost packet is not worth a write
@@ -27,6 +27,13 @@ def _read_answer_ms(record: bytes) -> int:
 
 def _ms_since_answer(dialog: Dialog) -> int:
     return max(dialog.store.wall_ms - dialog.store.clock_step_ms() - _read_answer_ms(dialog.encoded_record), 0)
+
+
+def _measure_unseen_ms(call: Dialog) -> int:
+    """Return the time from an ended call's last sign of life until its recorded end."""
+    record = call.encoded_record
+    end_ms = read_time_without_clock_jumps_ms(record, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    return end_ms - _read_answer_ms(record) - Outage(call.store.table).seen_after_answer_ms(call)
 
 
 def is_witness(party: Party) -> bool:
@@ -76,11 +83,32 @@ def move_end_to_last_seen(witness: Party) -> None:
     record, outage = witness.dialog, Outage(witness.dialog.store.table)
     record.flags |= layout.FLAG_END_INFERRED_FROM_TIMEOUT
     if outage.is_unverified(record) or record.flags & (CALLER_PING_FLAGS if witness.is_caller else CALLEE_PING_FLAGS):
-        encoded = record.encoded_record
-        end_ms = read_time_without_clock_jumps_ms(encoded, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-        unseen_ms = end_ms - _read_answer_ms(encoded) - outage.seen_after_answer_ms(record)
+        unseen_ms = _measure_unseen_ms(record)
         for callee in record.callees if witness.is_caller else ():  # the caller may have kept another leg for longer
             has_known_end = callee.flags & layout.LEG_FLAG_BYE_SEEN or callee.is_gateway()
             if has_known_end and callee.answered_at_ms and callee.tag != witness.callee_tag:
                 unseen_ms = min(unseen_ms, record.ended_ms - callee.ended_at_ms)
         record.ended_ms = witness.ended_at_ms = record.ended_ms - max(unseen_ms, 0)
+
+
+def is_billed_until_last_seen(call: Dialog) -> bool:
+    """Return True if an ended call's end has been moved back to its last sign of life, and no outage has hidden it."""
+    return _measure_unseen_ms(call) <= 0 and not Outage(call.store.table).is_unverified(call)
+
+
+def replace_end_with_bye(sender: Party, bye_ms: int, has_timed_out: bool) -> bool:
+    """Give a call that a failed ping has ended the time and the reason of a party's BYE. This is a change.
+
+    The ping has failed because of that BYE, which another worker or node had forwarded. Return False for any other call.
+    """
+    call = sender.dialog
+    if call.is_live or call.end_reason not in PING_END_REASONS or call.has_flag(layout.FLAG_CDR_WRITE_STARTED):
+        return False
+    if [leg.tag for leg in call.callees if leg.answered_at_ms] != [sender.callee_tag] or not sender.is_in_call:
+        return False
+    call.ended_ms = sender.ended_at_ms = bye_ms
+    call.end_reason = sender.end_reason = EndReason.DOWNSTREAM_BYE if sender.is_caller else EndReason.UPSTREAM_BYE
+    call.flags &= ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS
+    if has_timed_out:
+        call.flags |= layout.FLAG_END_INFERRED_FROM_TIMEOUT
+    return True

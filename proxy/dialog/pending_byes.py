@@ -113,4 +113,6 @@ def mark_bye_as_completed(party: Party, now: int, intervals: DialogTimerSettings
     if not pending:
         record.flags &= ~layout.BYE_PENDING_FLAGS
         record.next_check_at = next_dialog_timer_deadline(record, now, intervals)
+        if record.end_reason in PING_END_REASONS:  # the end may have moved back, but a party may yet repeat its BYE
+            record.next_check_at = max(record.next_check_at, now + intervals.ended_dialog_retention_s)
     return True

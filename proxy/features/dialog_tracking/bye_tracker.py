@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+import cython
+
 from proxy.core.branch import CHALLENGE_STATUSES, Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.last_seen import end_at_outage
+from proxy.dialog.last_seen import end_at_outage, is_billed_until_last_seen, replace_end_with_bye
 from proxy.dialog.layout import (
+    FLAG_END_REQUESTED,
     FLAG_GATEWAY_BYE_PENDING,
 )
 from proxy.features.dialog_tracking.collaborators import OwnRequestSender
@@ -23,6 +26,7 @@ from proxy.features.dialog_tracking.gateway_legs import (
     has_reached_recipient,
 )
 
+_FLAG_END_REQUESTED = cython.declare(cython.uint, FLAG_END_REQUESTED)
 _MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 
 
@@ -87,6 +91,8 @@ class ByeTracker:
 
         The two flags matter only in a call with a gateway (gateway_byes.py).
         """
+        if (status == 408 or dialog.has_flag(_FLAG_END_REQUESTED)) and not is_sender_unverified:
+            _correct_failed_ping(dialog, status, has_arrived)
         if not dialog.has_gateway():
             self._apply_bye_status(dialog, cseq, status)
             if status == 481 and dialog.has_leg():
@@ -122,3 +128,23 @@ class ByeTracker:
             self._pending_byes.pop(dialog.key, None)
         if dialog.on_bye_response(cseq, status) and dialog.has_bridge_state():
             self.on_bridged_call_ended(dialog)
+
+
+def _correct_failed_ping(dialog: Dialog, status: int, has_arrived: bool) -> None:
+    """Let a BYE take precedence over a ping that it has made fail, if the worker that sent the ping did not know of it.
+
+    `dialog` shows the record as it was when the BYE arrived. If the call had ended by then, the BYE may be a
+    retransmission. It counts if the gateway has sent or accepted it, because the gateway then had not lost the call.
+    """
+    if not dialog.has_leg() or not dialog.bye_received_ms:
+        return
+    sender = dialog.sender()
+    if sender.is_confirmed:
+        is_true_end = dialog.reload()
+    else:
+        is_accepted = has_arrived and status < 300 and sender.other.is_billing_gateway()
+        is_true_end = (
+            (is_accepted or sender.is_billing_gateway()) and dialog.reload() and is_billed_until_last_seen(dialog)
+        )
+    if is_true_end:
+        sender.update_or_retry(replace_end_with_bye, dialog.bye_received_ms, status == 408)
