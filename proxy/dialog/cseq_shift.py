@@ -13,6 +13,9 @@ Every worker thus shifts a request, and its retransmissions, by the same amount.
 The last requests of an unreachable peer may be missing from the record. A party rejects a CSeq that it has already
 seen, but must accept a gap (RFC 3261 §12.2.2). So a node that has taken the call over skips ahead with its first own
 request to each party. The record has the tenure for which the last gap was left, and the CSeq after the first gap.
+
+In a split brain, the peer may have left such gaps unnoticed. So a BYE skips more than the peer can have. That costs
+nothing, because it is the last request of its leg.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog.optional_fields import CSEQ_GAPS_FIELD
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.view import Party
 from proxy.limits.bounds import MAX_CSEQ, MAX_CSEQ_TO_GATEWAY
 from proxy.versions.hlc import version_timestamp_ms
@@ -27,6 +31,7 @@ from proxy.versions.hlc import version_timestamp_ms
 _MIN_GAP: Final = 1_000
 # The gap grows with the call's age, so it also exceeds one that the peer has left without replicating it.
 _GAP_PER_SECOND: Final = 10
+_GAPS_PER_BYE: Final = 10  # the peer leaves a gap each time that it gets the virtual IP
 _MAX_TAG_BYTES: Final = 64
 _REJECTED: Final = 1 << 16  # in place of a tenure: the party has rejected a CSeq, so the next one needs a gap
 
@@ -102,6 +107,14 @@ def allocate_cseq(recipient: Party, resent_cseq: int = 0) -> int:
     return recipient.own_cseq
 
 
+def allocate_bye_cseq(recipient: Party) -> int:
+    """Allocate and return the CSeq of a BYE that this server sends; 0 if none is left or the leg is gone."""
+    if not allocate_cseq(recipient):
+        return 0
+    recipient.own_cseq = skip_peer_cseqs(recipient, recipient.own_cseq)
+    return recipient.own_cseq
+
+
 def continue_cseq_after_transfer(recipient: Party, sent_cseq: int, peer_cseq: int) -> None:
     """Make the requests of a party's new peer, whose last CSeq is `peer_cseq`, continue after `sent_cseq`.
 
@@ -136,13 +149,27 @@ def skip_uncertain_cseqs(party: Party, last_cseq: int) -> int:
     if not is_cseq_uncertain(party):
         return last_cseq
     call = party.dialog
-    age_s = (max(call.store.wall_ms, call.created_ms) - call.created_ms) // 1_000
-    skipped_to = last_cseq + _MIN_GAP + _GAP_PER_SECOND * age_s
-    if skipped_to > MAX_CSEQ_TO_GATEWAY:
-        skipped_to = last_cseq  # the remaining numbers are needed for BYEs
+    skipped_to = _add_gaps(party, last_cseq, 1)
     entry = b"%d %d" % (_read_tenure(party), _read_entry(party)[1] or skipped_to + 1)
     call.put_entry(CSEQ_GAPS_FIELD, _name_entry(party), entry)
     return skipped_to
+
+
+def skip_peer_cseqs(recipient: Party, bye_cseq: int) -> int:
+    """Return the CSeq with which to send a BYE, so that it exceeds any that an unreachable peer has sent the party."""
+    store = getattr(recipient.dialog, "store", None)  # a snapshot has none
+    if store is None or not store.may_lack_peer_changes():
+        return bye_cseq
+    is_shared = DialogReplicationTimestamps(store.table).is_call_known_to_peers(recipient.dialog.created_ms)
+    return _add_gaps(recipient, bye_cseq, _GAPS_PER_BYE) if is_shared or store.is_split_brain() else bye_cseq
+
+
+def _add_gaps(party: Party, cseq: int, count: int) -> int:
+    """Return a CSeq after `count` gaps, or unchanged if the remaining numbers are needed for BYEs."""
+    now_ms = party.dialog.store.wall_ms
+    age_s = max(now_ms - (party.dialog.created_ms or now_ms), 0) // 1_000  # a placeholder has no start time
+    skipped_to = cseq + count * (_MIN_GAP + _GAP_PER_SECOND * age_s)
+    return cseq if skipped_to > MAX_CSEQ_TO_GATEWAY else skipped_to
 
 
 def is_after_gap(party: Party, cseq: int) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog import layout
-from proxy.dialog.cseq_shift import allocate_cseq, note_received_cseq
+from proxy.dialog.cseq_shift import allocate_bye_cseq, note_received_cseq
 from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
 from proxy.dialog.intervals import BYE_CONFIRMATION_TIMEOUT_S, BYE_RECHECK_INTERVAL_S, DialogTimerSettings
 from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
@@ -52,7 +52,7 @@ def mark_bye_pending(party: Party) -> bool:
     """Record that one party must get a BYE. Return False if it has left the call or its BYE is already pending."""
     if party.flags & pending_bye_flag(party) or not party.is_in_call:
         return False
-    _allocate_bye_cseq(party, 0)
+    _assign_bye_cseq(party, 0)
     party.flags |= pending_bye_flag(party)
     if party.is_gateway():
         party.dialog.flags |= layout.GATEWAY_BYE_PENDING_FLAGS
@@ -72,9 +72,9 @@ def may_phone_reconnect(record: DialogView, now: int, intervals: DialogTimerSett
     return record.end_reason not in PING_END_REASONS and now < record.ended_ms // 1_000 + wait_s
 
 
-def _allocate_bye_cseq(party: Party, gap: int) -> None:
+def _assign_bye_cseq(party: Party, gap: int) -> None:
     """Give a BYE the next CSeq after a gap. If none is left it gets the highest again, which is not out of order."""
-    cseq = allocate_cseq(party) or MAX_CSEQ
+    cseq = allocate_bye_cseq(party) or MAX_CSEQ
     party.own_cseq = max(cseq, min(cseq + gap, MAX_CSEQ - _CSEQS_FOR_RETRIES))
 
 
@@ -86,7 +86,7 @@ def schedule_bye_retry(gateway: Party, status: int, now: int) -> bool:
         return False
     step = min(retries.failures, len(_RETRY_DELAYS_S) - 1)
     # 500 may mean that the gateway has seen a higher CSeq than this server has (RFC 3261 §12.2.2)
-    _allocate_bye_cseq(gateway, 1_000**step - 1 if status == 500 else 0)
+    _assign_bye_cseq(gateway, 1_000**step - 1 if status == 500 else 0)
     due_at = min(now + _RETRY_DELAYS_S[step], give_up_at)
     gateway.dialog.bye_retries = b"%d %d %d" % ByeRetries(retries.failures + 1, due_at, give_up_at)
     return True

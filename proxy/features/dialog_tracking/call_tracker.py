@@ -27,7 +27,7 @@ from proxy.features.dialog_tracking.bye_tracker import ByeTracker
 from proxy.features.dialog_tracking.collaborators import BridgedCallHandler, OwnRequestSender
 from proxy.features.dialog_tracking.creation import DialogCreator
 from proxy.features.dialog_tracking.cseq import (
-    add_safety_margin_to_bye_cseq,
+    raise_bye_cseq,
     restore_refer_event_id,
     restore_response_cseq,
     translate_in_dialog_request_cseq,
@@ -190,7 +190,7 @@ class CallTracker(DialogObserver):
             and self.dialog_tracker.store.rules.replicated
             and self.failover.peers_may_have_unreplicated_calls()
         ):
-            add_safety_margin_to_bye_cseq(forwarding_state, dialog)
+            raise_bye_cseq(forwarding_state, dialog)
         return 0
 
     def _on_bridged_request(self, forwarding_state: ForwardingState, dialog: Dialog) -> int:

@@ -21,16 +21,17 @@ from proxy.dialog.cseq_shift import (
     cseq_before_forwarding,
     is_after_gap,
     set_initial_cseq_shift,
+    skip_peer_cseqs,
     translate_cseq_for_forwarding,
 )
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
 from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, renumber_cseq_in_rack_and_event
-
-_BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
+from proxy.versions.hlc import version_timestamp_ms
 
 
 def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
@@ -68,15 +69,22 @@ def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dia
             store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
 
 
-def add_safety_margin_to_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
-    """Increase a BYE's CSeq by a safety margin if the dialog's CSeq offset may be out of date.
+def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
+    """Increase a forwarded BYE's CSeq beyond those of the requests that an unreachable peer may have sent.
 
-    A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
-    that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
+    A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2). After a takeover the BYE may be a
+    retransmission of one that the peer has forwarded, so it keeps its CSeq until it is rejected.
     """
-    if dialog.cas_token == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
-        cseq = outgoing_cseq(forwarding_state) if forwarding_state.original_cseq else forwarding_state.message.cseq
-        increase_cseq(forwarding_state, min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - forwarding_state.message.cseq)
+    store = dialog.store
+    activated_ms = version_timestamp_ms(dialog.sharing_tag_epoch())
+    has_taken_over = DialogReplicationTimestamps(store.table).is_after_last_sync(activated_ms)
+    is_unknown = dialog.cas_token == NOT_YET_REPLICATED_SENTINEL
+    if not (is_unknown or store.is_split_brain() or (store.has_lost_peer() and not has_taken_over)):
+        return
+    cseq = outgoing_cseq(forwarding_state) if forwarding_state.original_cseq else forwarding_state.message.cseq
+    raised = skip_peer_cseqs(dialog.recipient(), cseq)
+    if raised > cseq:
+        increase_cseq(forwarding_state, raised - forwarding_state.message.cseq)
 
 
 def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int) -> None:

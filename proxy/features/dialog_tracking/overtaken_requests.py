@@ -8,7 +8,7 @@ from proxy.core.cseq import increase_cseq, outgoing_cseq
 from proxy.core.fork import Fork
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.dialog.cseq_shift import allocate_cseq, note_rejected_cseq
+from proxy.dialog.cseq_shift import allocate_cseq, note_rejected_cseq, skip_peer_cseqs
 
 _STATUS_OUT_OF_ORDER: Final = 500  # RFC 3261 §12.2.2
 
@@ -38,8 +38,12 @@ class OvertakenRequests(Feature):
         recipient = dialog.recipient()
         sent_cseq = outgoing_cseq(forwarding) if forwarding.original_cseq else message.cseq
         is_overtaken = sent_cseq < recipient.own_cseq or recipient.update(note_rejected_cseq)
+        if message.method == "BYE" and dialog.store.may_lack_peer_changes():  # both nodes may have left their gap
+            is_overtaken = is_overtaken or [each.status for each in fork.branches].count(_STATUS_OUT_OF_ORDER) == 1
         if not is_overtaken or not (cseq := recipient.update(allocate_cseq, message.cseq)):
             return False
+        if message.method == "BYE":
+            cseq = skip_peer_cseqs(recipient, cseq)
         increase_cseq(forwarding, cseq - message.cseq)
         fork.forward_to_target(fork.branches[-1].target, now)
         return True

@@ -14,7 +14,7 @@ from proxy.core.client_request import AckRequest
 from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import STEP_CALLS_BRIDGED, CallPartyReference
 from proxy.dialog.bridged import confirm_leg, find_other_dialog_of_bridge, mark_party_as_having_left
-from proxy.dialog.cseq_shift import allocate_cseq, last_sent_cseq, translate_cseq_for_forwarding
+from proxy.dialog.cseq_shift import allocate_bye_cseq, allocate_cseq, last_sent_cseq, translate_cseq_for_forwarding
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.optional_fields import DEPENDENT_LEGS_FIELD, OWN_ACKS_FIELD, SOLICITED_OFFERS_FIELD
@@ -423,11 +423,11 @@ def _mark_as_own_call(call: Dialog, parent_key: bytes, asks_for_offer: bool) -> 
 
 def _mark_bye_pending(party: Party) -> int:
     if not party.flags & pending_bye_flag(party):
-        allocate_cseq(party)
+        allocate_bye_cseq(party)
     party.flags |= pending_bye_flag(party)
     return party.own_cseq
 
 
 def _end_forked_leg(callee: Party, now_ms: int) -> int:
     callee.state, callee.ended_at_ms, callee.end_reason = DialogState.DELETED, now_ms, EndReason.DOWNSTREAM_BYE
-    return allocate_cseq(callee)
+    return allocate_bye_cseq(callee)

@@ -1,7 +1,8 @@
 """Splits the pair while calls ring. The standby takes their answers and moves their media, and then gives way again.
 
 The first node has each call as ringing, and passes a repeated 2xx through its own relay. No CDR may
-report missing audio for that unused session.
+report missing audio for that unused session. In a second run, both nodes send requests in established calls, and
+each party must still get its BYE.
 
 PYTHONHASHSEED=0 python -m tests.simulation.nodes.split_answer [--seeds 3] [--trace]
 """
@@ -62,8 +63,31 @@ class SplitAnswerSimulation(UnpluggedSimulation):
         return map(Violation, self.faults.problems)
 
 
+class SplitPingSimulation(SplitAnswerSimulation):
+    """A run in which the standby moves the media, the first node pings, and a party hangs up through the standby.
+
+    The first node has had the virtual IP for a shorter time than the calls, so both nodes skip CSeq numbers.
+    """
+
+    fault_after_s = 4.5  # the calls' first pings fall into the split
+
+    def _plan_calls(self) -> None:
+        traffic, scheduler = self.network.traffic, self.network.scheduler
+        traffic._run_mid_call_actions = lambda *_: None
+        hang_up_at = scheduler.now + self.fault_after_s + _SPLIT_S - 1
+        for kind, is_caller, hiding_share in product(("local", "incoming", "mobile"), (True, False), (0, 1)):
+            call = traffic.start_call([kind], hiding_share)
+            call.ring_s = 0.2
+            scheduler.call_at(hang_up_at, self._hang_up_as, call, is_caller)
+        for delay_s in (1, 2):
+            scheduler.call_later(delay_s, self.faults._fail_over)
+
+    def _hang_up_as(self, call: Call, is_caller: bool) -> None:
+        self.network.traffic._hang_up(call, call.caller if is_caller else call.answered_legs[0])
+
+
 def main() -> int:
-    return run_command(__doc__, [SplitAnswerSimulation], [*_SYNC_DELAY_S])
+    return run_command(__doc__, [SplitAnswerSimulation, SplitPingSimulation], [*_SYNC_DELAY_S])
 
 
 if __name__ == "__main__":

@@ -132,6 +132,11 @@ def test_new_node_continues_the_cseq_and_sdp_of_messages_that_were_not_replicate
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_call_whose_bye_has_crossed_a_failover_is_billed_until_that_bye(simulate):
+    result = simulate(*sized(["--faults", "move", "kill"], full=["--step=0.2", "--seeds=3"]), module="lost_bye")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_switch_reboot_drops_no_call_that_is_being_put_on_hold(simulate):
     result = simulate(*sized([], full=["--step=0.004", "--seeds=3"]), module="switch_reboot")
     assert result.returncode == 0, result.stdout + result.stderr
@@ -162,7 +167,7 @@ def test_invite_that_both_nodes_route_at_the_same_pace_has_one_cdr(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_call_that_the_other_node_answered_and_moved_in_a_split_brain_has_no_audio_cause(simulate):
+def test_call_that_the_other_node_has_moved_in_a_split_brain_ends_and_has_no_audio_cause(simulate):
     result = simulate(module="split_answer")
     assert result.returncode == 0, result.stdout + result.stderr
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
+from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.states import EndReason
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from tests.support.cluster.peer_states import set_peer_state
 from tests.support.features.gateway_calls import requests, responses
-from tests.support.features.takeover_node import Node
+from tests.support.features.takeover_node import BOB, Node
 from workers.testing.fake_worker import Sent
 
 
@@ -65,3 +67,28 @@ def test_rejected_bye_is_sent_once_more_while_the_peer_is_unreachable(node: Node
     repeated = requests(node.answer(bye, 500), "BYE")
     assert [each.message.cseq - bye.message.cseq for each in repeated] == [1_021] * (state == PEERS_RESYNC_PENDING)
     assert not any(requests(node.answer(each, 500), "BYE") for each in repeated)
+
+
+@pytest.mark.parametrize("peer", ["in sync", "lost before the call", "lost during the call"])
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("is_own", [False, True], ids=["forwarded", "own"])
+def test_bye_exceeds_every_cseq_of_a_peer_that_has_the_call(node: Node, is_own: bool, has_moved: bool, peer) -> None:
+    """In a split brain, this node may see neither the peer's requests nor a 500."""
+    sync_times = DialogReplicationTimestamps(node.takeover.dialog_store.table)
+    answer = connect(node)
+    node.advance(20)
+    synced_ms = node.world.worker.wall_ms - (600_000 if peer == "lost before the call" else 0)
+    sync_times.on_dialogs_synced_with_peers(synced_ms, 0, 0)
+    set_peer_state(node.cluster, PEERS_IN_SYNC if peer == "in sync" else PEERS_RESYNC_PENDING)
+    node.advance(0.1)
+    if has_moved:
+        take_over(node)
+    last_cseq = ping(node)
+    if is_own:
+        node.takeover.call_tracker.sender.end_call(node.dialog, EndReason.MI_TERMINATION)
+    sent = node.advance(0) if is_own else node.follow_up(answer, "BYE")
+    (bye,) = (each for each in requests(sent, "BYE") if each.to.host.decode() == BOB)
+    if has_moved and not is_own and peer == "lost during the call":  # the peer may have forwarded it with this CSeq
+        assert bye.message.cseq - last_cseq < 10
+        (bye,) = requests(node.answer(bye, 500), "BYE")
+    assert (bye.message.cseq - last_cseq) // 1_220 == (10 if peer == "lost during the call" else 0)

@@ -191,7 +191,7 @@ def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -
     node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
     set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
-    assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
+    assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 10_001
 
 
 # -- A call that only the peer knows --------------------------------------------------------------
