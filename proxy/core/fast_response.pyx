@@ -191,6 +191,8 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     client = client_of(layer.client_transactions, p + branch_start)
     if client is None or type(client.transaction_user) is not Branch:
         return False
+    if client.address.flow and has_connection_closed(worker, client):
+        return False  # the phone may have opened another one for this response
     branch = <Branch>client.transaction_user
     if branch.client_transaction is not client or type(branch.fork) is not Fork:
         return False
@@ -247,6 +249,11 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         else:
             fork.on_2xx(branch, status, message, worker.now)
     return True
+
+
+cdef bint has_connection_closed(WorkerContext worker, Transaction client) except -1:
+    """Return True if the connection on which a request was sent is no longer open."""
+    return worker.open_connection_tables is not None and not worker.open_connection_tables.is_open(client.address.flow)
 
 
 cdef inline bint may_need_route_repair(Fork fork, bytes data, Branch branch) except -1:

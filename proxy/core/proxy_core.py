@@ -14,6 +14,7 @@ import cython
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import PolicyHandler, get_topology_hiding_hooks
+from proxy.core.next_hop.reconnecting_phones import follow_responder
 from proxy.core.overload import reject_if_overloaded
 from proxy.core.policy_acks import UnmatchedAckDispatcher
 from proxy.core.probes import PendingProbes
@@ -54,6 +55,7 @@ from proxy.sip.parse_error_response import build_parse_error_response, destinati
 from proxy.sip.patching import reason_header_lines
 from proxy.sip.scanner import classify_datagram
 from proxy.sip.stun import stun_binding_response
+from proxy.transaction.layer import Transaction
 from proxy.transaction.states import TransactionMatchResult
 
 if not cython.compiled:
@@ -299,6 +301,8 @@ class ProxyCore:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RESPONSES_RECEIVED, 1)
+        if source.flow and message.cseq_method == "INVITE":
+            _check_connection_of_response(worker, message, source)
         match = worker.transaction_layer.match_received_message(message, worker.now)
         if match != ABSORBED_BY_TRANSACTION and 200 <= message.status < 300 and message.cseq_method == "INVITE":
             observer, has_failed = worker.features.dialog_observer, match == _RESPONSE_AFTER_FINAL_RESPONSE
@@ -352,6 +356,17 @@ def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
     from several.
     """
     return cancel.call_id == invite.call_id and cancel.from_tag == invite.from_tag and cancel.cseq == invite.cseq
+
+
+@cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(worker=WorkerContext, response=Message, source=Address, client=Transaction)  # type: ignore[untyped-decorator]
+def _check_connection_of_response(worker: WorkerContext, response: Message, source: Address) -> None:
+    """Let an INVITE follow its response to a new connection, if the one on which it was sent has closed."""
+    client = worker.transaction_layer.find_client_transaction(response.branch, "INVITE")
+    if client is None or not client.address.flow or client.address.flow == source.flow:
+        return
+    if worker.open_connection_tables is not None and not worker.open_connection_tables.is_open(client.address.flow):
+        follow_responder(client, source)
 
 
 def _parse_datagram(listener: int, data: bytes) -> object:

@@ -99,7 +99,7 @@ def is_billed_until_last_seen(call: Dialog) -> bool:
 def replace_end_with_bye(sender: Party, bye_ms: int, has_timed_out: bool) -> bool:
     """Give a call that a failed ping has ended the time and the reason of a party's BYE. This is a change.
 
-    The ping has failed because of that BYE, which another worker or node had forwarded. Return False for any other call.
+    The ping has failed because of that BYE, which another worker or node had forwarded. Return False otherwise.
     """
     call = sender.dialog
     if call.is_live or call.end_reason not in PING_END_REASONS or call.has_flag(layout.FLAG_CDR_WRITE_STARTED):

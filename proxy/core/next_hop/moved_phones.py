@@ -49,7 +49,17 @@ def find_moved_party(worker: WorkerContext, party: Party) -> Binding | None:
     if not _may_have_moved(record, nat_address) or party.route_set:
         return None
     addresses = nat_address or contact_hostport(party.contact), party.address
-    return _find_new_binding(worker, record, user_uri, party.contact, addresses, read_address_time_ms(party))
+    device = _find_new_binding(worker, record, user_uri, party.contact, addresses, read_address_time_ms(party))
+    # A phone that has registered while it rang may have answered on a still newer connection.
+    if device is not None and _is_connected(worker, nat_address) and _is_connected(worker, device.received) is False:
+        return None
+    return device
+
+
+def _is_connected(worker: WorkerContext, address: bytes) -> bool | None:
+    """Return whether the connection that an address names is open; None if it names none."""
+    flows, parsed = worker.open_connection_tables, parse_hostport_with_uri_params(address)
+    return None if flows is None or parsed is None or not parsed.flow else flows.is_open(parsed.flow)
 
 
 def find_moved_phone(worker: WorkerContext, user_uri: bytes, contact: bytes, address: bytes) -> Binding | None:

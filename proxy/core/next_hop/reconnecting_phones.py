@@ -18,7 +18,7 @@ from proxy.limits.counters import HELD_MESSAGES_DROPPED
 from proxy.registrar.devices import device_address, find_device, list_bindings
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
-from proxy.transaction.layer import TransactionUser
+from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
 
 _CHECK_INTERVAL_S: Final = 0.5
@@ -58,6 +58,16 @@ def follow_caller(worker: WorkerContext, response: Message, address: Address) ->
     # The response leaves through the same listener.
     is_compatible = current is not None and (current.transport, current.is_v6) == (address.transport, address.is_v6)
     return current if current is not None and is_compatible else address
+
+
+def follow_responder(client: Transaction, source: Address) -> None:
+    """Move an INVITE whose connection has closed to the connection on which its response has arrived (rule R34).
+
+    A phone may open one for its response without registering again (RFC 3261 §18.2.2). Only the INVITE's recipient
+    knows the signed Via branch. The host and the transport must stay the same, so that no leg loses its TLS.
+    """
+    if (source.host, source.transport) == (client.address.host, client.address.transport):
+        client.set_destination_address(source)
 
 
 def caller_user_uri(call: DialogView) -> bytes:

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.dialog_tracking.takeover_scan import TakeoverScan
 from proxy.features.uac.resumption import resume_answered_calls
@@ -31,13 +31,18 @@ class Connections:
         self._table.reset()
         node.world.worker.open_connection_tables = FlowTables([self._table])
 
-    def register(self, user: str, host: str):
-        """Register a phone over a new connection, and return that."""
+    def open(self, host: str, transport: int = TCP):
+        """Return the address of a new connection."""
         slot = len(self._slots) + 1
         source = parse_address(host.encode(), 40_000 + slot)
-        flow = self._table.add_connection(slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
-        address = address_with_transport(source, TCP, flow)
+        flow = self._table.add_connection(slot, FIRST_STREAM_LISTENER_ID, transport, False, 0, source.sockaddr)
+        address = address_with_transport(source, transport, flow)
         self._slots.append((slot, address))
+        return address
+
+    def register(self, user: str, host: str):
+        """Register a phone over a new connection, and return that."""
+        address = self.open(host)
         phone = self._phones.setdefault(host, ScriptedPhone(host, address, user))
         phone.contact, phone.at = f"sip:{user}@{host};transport=tcp", address
         worker = self.node.world.worker
@@ -45,11 +50,15 @@ class Connections:
         assert worker.registrar.save(parse(phone.register()), address, socket, worker.wall_ms).status == 200
         return address
 
-    def fail_over(self):
-        """Close all connections, let another node take over, and return what that sends."""
+    def close(self):
+        """Close all connections."""
         for slot, address in self._slots:
             self._table.mark_connection_closed(slot)
             self.node.world.unreachable_addresses.add(address)
+
+    def fail_over(self):
+        """Close all connections, let another node take over, and return what that sends."""
+        self.close()
         return take_over(self.node, FlowTables([self._table]))
 
 
@@ -125,3 +134,27 @@ def test_caller_gets_its_final_response_on_its_new_connection(node, is_before_fa
     sent = node.advance(5) + (node.answer(invite, 200) if status == 200 else [])  # the callee retransmits its 2xx
     statuses = {each.message.status for each in responses(sent) if each.to == address}
     assert statuses == ({status} if reconnecting_host == CALLER else set())
+
+
+@each_hiding
+@pytest.mark.parametrize("has_moved", [False, True], ids=["stayed", "registered while ringing"])
+@pytest.mark.parametrize("case", ["failover", "lost connection", "still connected", "other host", "other transport"])
+def test_phone_that_answers_on_a_new_connection_gets_its_requests_there(node, monkeypatch, headers, case, has_moved):
+    """baresip opens a connection for its 200, and does not register again."""
+    connections = Connections(node)
+    old = connections.register("bob", DESK)
+    _, invite = ring_two_phones(node, headers)
+    node.advance(2)
+    if has_moved:
+        old = connections.register("bob", DESK)
+    if case == "lost connection":
+        connections.close()
+    elif case != "still connected":
+        connections.fail_over()
+    new = connections.open(CALLER if case == "other host" else DESK, WS if case == "other transport" else TCP)
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "_deliver", lambda data, _, listener: node.world.deliver(data, new, listener))
+        (answer,) = responses(node.answer(invite, 200))
+    sent = requests(node.follow_up(answer, "ACK"), "ACK") + requests(node.follow_up(answer, "BYE"), "BYE")
+    flow = {"failover": new.flow, "lost connection": new.flow, "still connected": old.flow}.get(case, 0)
+    assert [each.to.flow for each in sent] == [flow] * 2  # without a flow, the server tries a registered Contact
