@@ -40,6 +40,7 @@ class Connectivity:
         self.expected = expected  # the node is connected while it reaches this
         self.reach = Reach.NONE
         self.reach_since = now
+        self.unconnected_at = now  # the latest time at which `reach` was NONE
         self.lost_at = NEVER  # the latest time at which `is_lost` was True
         self.is_lost = False
         self.probes = {Reach.LINK: ProbeHistory(), Reach.ROUND_TRIP: ProbeHistory()}
@@ -64,7 +65,8 @@ class Connectivity:
     def expect_round_trip(self, now: int) -> None:
         """Start to wait for a round trip, because machines will now be probed that are known to respond."""
         self.expected = Reach.ROUND_TRIP
-        if self.probes[Reach.ROUND_TRIP].pending_count:
+        # Without a link, the round trips so far are all that shows this node to be connected.
+        if self.probes[Reach.ROUND_TRIP].pending_count and self.has_link(now):
             self.probes[Reach.ROUND_TRIP] = ProbeHistory()
             self._started_at = now
             self.reach_since = now
@@ -81,6 +83,8 @@ class Connectivity:
         if reach != self.reach:
             self.reach = reach
             self.reach_since = now
+        if not reach:
+            self.unconnected_at = now
         if now - self.reach_since >= _RELIABLE_AFTER_MS:
             self.expected = max(self.expected, reach)
         # A lost link counts at once, even if the wait for round trips has only begun.
