@@ -42,7 +42,8 @@ def make_link_report(connectivity: Connectivity, address_probes: ProbeHistory, n
         return LinkReport(expected=connectivity.expected, address=address)
     response_age_ms = now - connectivity.probes[connectivity.reach].confirmed_at
     reach_age_ms = now - connectivity.reach_since
-    return LinkReport(connectivity.reach, connectivity.expected, response_age_ms, reach_age_ms, address)
+    connected_ms = now - connectivity.unconnected_at
+    return LinkReport(connectivity.reach, connectivity.expected, response_age_ms, reach_age_ms, address, connected_ms)
 
 
 def is_peer_better_connected(connectivity: Connectivity, peer: LinkReport, received_at: int, now: int) -> bool:
@@ -52,9 +53,11 @@ def is_peer_better_connected(connectivity: Connectivity, peer: LinkReport, recei
     """
     if peer.reach <= connectivity.reach or peer.address & AddressProbe.RESPONDS or connectivity.has_traffic(now):
         return False
-    history = connectivity.probes[Reach(peer.reach)]
+    missing = (history for kind, history in connectivity.probes.items() if connectivity.reach < kind <= peer.reach)
+    history = max(missing, key=lambda each: each.silent_since)
     is_current = received_at - peer.response_age_ms >= history.silent_since + RENEWAL_INTERVAL_MS
-    is_settled = peer.reach_age_ms >= min(received_at - history.silent_since, STANDBY_LISTENING_MS)
+    better_for_ms = peer.reach_age_ms if connectivity.reach else peer.connected_ms
+    is_settled = better_for_ms >= min(received_at - history.silent_since, STANDBY_LISTENING_MS)
     return history.is_lost and is_current and is_settled
 
 

@@ -23,7 +23,7 @@ _NO_RESPONSE: Final = 0xFFFF_FFFF
 _BEST_KNOWN_REACH: Final = 2
 _HEADER: Final = Struct("<QQBBIIB")
 _CLAIM: Final = Struct("<QQHBB")
-_LINK_REPORT: Final = Struct("<BBIIB")
+_LINK_REPORT: Final = Struct("<BBIIBI")
 _IS_RESPONSE: Final = 1
 _IS_AVAILABLE: Final = 2
 _HAS_LOST_WITNESS: Final = 4
@@ -56,6 +56,7 @@ class LinkReport(NamedTuple):
     response_age_ms: int = 0
     reach_age_ms: int = 0  # for how long `reach` has been the same
     address: int = AddressProbe.NOTHING
+    connected_ms: int = 0  # for how long it has had responses of any kind
 
 
 class Claim(NamedTuple):
@@ -129,6 +130,7 @@ def _limit_ages(link: LinkReport) -> LinkReport:
     return link._replace(
         response_age_ms=min(link.response_age_ms, _NO_RESPONSE - 1),
         reach_age_ms=min(link.reach_age_ms, _NO_RESPONSE - 1),
+        connected_ms=min(link.connected_ms, _NO_RESPONSE - 1),
     )
 
 
@@ -142,4 +144,4 @@ def _from_header_fields(reach: int, response_age_ms: int, reach_age_ms: int) -> 
     reach = min(reach, _BEST_KNOWN_REACH)
     if reach_age_ms == _NO_RESPONSE:
         return LinkReport(expected=reach)
-    return LinkReport(reach, reach, response_age_ms, reach_age_ms)
+    return LinkReport(reach, reach, response_age_ms, reach_age_ms, connected_ms=reach_age_ms)

@@ -8,7 +8,7 @@ from proxy.cluster.lease.messages import Claim, LeaseMessage, LeaseRole, LinkRep
 from proxy.errors import BadClusterFrame
 
 AGES, U64 = st.integers(0, 2**32 - 2), st.integers(0, 2**64 - 1)
-LINKS = st.builds(LinkReport, st.integers(0, 2), st.integers(0, 2), AGES, AGES, st.integers(0, 7))
+LINKS = st.builds(LinkReport, st.integers(0, 2), st.integers(0, 2), AGES, AGES, st.integers(0, 7), AGES)
 CLAIMS = st.builds(Claim, st.sampled_from(LeaseRole), st.integers(0, 65_535), U64, U64, LINKS)
 MESSAGES = st.builds(
     LeaseMessage,
@@ -30,15 +30,15 @@ def test_message_survives_fields_that_a_later_version_appends(message, appended)
 
 
 def test_format_is_fixed_and_every_truncation_is_rejected():
-    body = make_message(LinkReport(2, 2, 7, 8, 1)).encode()
-    assert body == BODY_OF_VERSION_1_2 + bytes.fromhex("02 02 07000000 08000000 01")
+    body = make_message(LinkReport(2, 2, 7, 8, 1, 9)).encode()
+    assert body == BODY_OF_VERSION_1_2 + bytes.fromhex("02 02 07000000 08000000 01 09000000")
     for length in {*range(len(body))} - {len(BODY_OF_VERSION_1_2)}:
         with pytest.raises(BadClusterFrame):
             LeaseMessage.decode(body[:length])
 
 
 def test_version_1_2_reports_its_router_in_the_header():
-    assert LeaseMessage.decode(BODY_OF_VERSION_1_2) == make_message(LinkReport(2, 2, 7, 8))
+    assert LeaseMessage.decode(BODY_OF_VERSION_1_2) == make_message(LinkReport(2, 2, 7, 8, connected_ms=8))
     silent = BODY_OF_VERSION_1_2[:18] + b"\xff" * 8 + BODY_OF_VERSION_1_2[26:]
     assert LeaseMessage.decode(silent) == make_message(LinkReport(expected=2))
     assert make_message(LinkReport(expected=2)).encode().startswith(silent)
