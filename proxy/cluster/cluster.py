@@ -20,7 +20,7 @@ from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.counts import ClusterCallAndRateCounts
 from proxy.cluster.frames import ClusterFrame, decode_frame
 from proxy.cluster.link import PeerLink, ReplicationLinkEvent, ReplicationLinkState
-from proxy.cluster.membership import Membership
+from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP, Membership
 from proxy.cluster.messages import CallAndRateCountsMessage, ClusterHeartbeat, FrameKind
 from proxy.cluster.quotas import GatewayCallCounters, QuotaCoordinator
 from proxy.cluster.replication import Replication
@@ -77,6 +77,7 @@ class Cluster:
         self.enabled = True
         # see proxy/dialog/clock_steps.py; 0 without dialogs
         self.dialog_clock_minus_monotonic_ms = 0
+        self.lone_takeover_at = NEVER_SEEN_TIMESTAMP  # when this node last took a lease while its peers were silent
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
         self._usage_report_sequence = 0

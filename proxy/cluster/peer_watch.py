@@ -55,9 +55,13 @@ class DialogReplicationMonitor:
         return len(links) > 0 and all(map(self._is_caught_up_with_peer, links))
 
     def is_any_peer_heartbeat_late(self, now: int) -> bool:
-        """Return True if a peer's heartbeats are overdue although it has not been declared down yet."""
+        """Return True if a peer's heartbeats are overdue although it has not been declared down yet.
+
+        The lease fails over sooner than that, so a peer's silence since such a takeover counts too.
+        """
         cluster = self.cluster
         late_before = now - _INTERVALS_UNTIL_HEARTBEAT_IS_LATE * cluster.settings.timers.heartbeat_interval_ms
+        late_before = max(late_before, cluster.lone_takeover_at)
         return self.lost_peer_wait_ms > 0 and any(
             link.next_hop_node_id == link.peer_node_id
             and NEVER_SEEN_TIMESTAMP < cluster.membership.peers[link.peer_node_id].last_seen_at < late_before

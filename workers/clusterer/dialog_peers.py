@@ -44,6 +44,10 @@ class DialogSyncStatusPublisher:
             adapter.get_stale_call_cutoff_ms = self._stale_call_cutoff_ms
             self._next_publish_at = self._next_heartbeat_check_at = 0
 
+    def request_check(self) -> None:
+        """Have the next `tick` look for silent peers, because this node may have taken their calls over."""
+        self._next_heartbeat_check_at = 0
+
     def tick(self, now: int, wall_time: int) -> None:
         """Publish whether the peers' dialogs are in sync, at most twice a second.
 

@@ -234,6 +234,7 @@ class ClustererProcess:
         is_lease_due = self.lease_keeper is not None and now >= self.lease_keeper.next_tick_at
         if is_lease_due and self.sharing_tag_manager.update_leases(now, wall_ms()):
             self.next_tick_at = self.next_status_report_at = 0  # the health check reads the report
+            self.publisher_of_dialog_sync_state.request_check()
         if now >= self.next_tick_at:
             self.tick(now)
         self.peer_commands.tick(now)

@@ -71,6 +71,8 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("31886 --faults=links --short", ""),
         ("31628", ""),
         ("200015 --faults=links", ""),
+        ("310043 --faults=links", ""),
+        ("310055 --faults=links", ""),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
@@ -196,7 +198,7 @@ def test_the_right_node_holds_the_lease(simulate):
 
 
 def test_some_node_serves_on_ordinary_networks(simulate):
-    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472", "121266")
+    former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472", "121266", "130204")
     result = simulate("--pairs", f"0-{sized(9, full=499)}", *former_failures, module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 

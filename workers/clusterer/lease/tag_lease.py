@@ -95,6 +95,8 @@ class TagLease:
             self._log.notice("lease acquired", tag=self.name)
             lease.epoch = self.cluster.activate_sharing_tag(self.name, now, wall_ms)
             self._contested_since = NEVER
+            if seen.is_alone(now):
+                self.cluster.lone_takeover_at = now
         self._postpone_outage(now)
         self.rank = self._find_rank(now)
         return before != (self.cluster.sharing_tags.get(self.name), self.rank)
