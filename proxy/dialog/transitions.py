@@ -367,10 +367,9 @@ def apply_bye_response_to_dialog(
 ) -> bytearray | None:
     """Return the record updated for a BYE's final response, or None if nothing changes.
 
-    The BYE arrived at `bye_received_ms`; `status` is 408 on timeout. The leg ends if the BYE was
-    accepted or the response says that the dialog is gone, and the call ends with its last leg (RFC
-    3261 §15.1.1). Any other failure leaves the leg up, because the sender may have been challenged
-    or used a stale CSeq.
+    The BYE arrived at `bye_received_ms`; `status` is 408 on timeout. The leg ends if the BYE was accepted or the
+    response says that the dialog is gone, and the call ends with its last leg (RFC 3261 §15.1.1). Any other failure
+    leaves the leg up, because the sender may have been challenged or used a stale CSeq.
     """
     if leg_offset < 0:
         return None
@@ -406,6 +405,8 @@ def apply_bye_response_to_dialog(
         put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, ended_ms)
         put_u16(q, leg_offset + LEG_END_REASON_OFFSET, reason)
         if not _count_confirmed_legs(draft):
+            if p[LEG_COUNT_OFFSET] > 1:
+                ended_ms, reason = _find_last_end(immutable_copy(draft), store.wall_ms, ended_ms, reason)
             mark_dialog_ended(draft, store, reason, ended_ms, is_cancelled)
             # a peer may have received the response
             if status == STATUS_REQUEST_TIMEOUT and store.rules.replicated:
@@ -414,6 +415,20 @@ def apply_bye_response_to_dialog(
             # the remaining leg may lack its ACK
             put_u32(q, NEXT_TIMER_CHECK_AT_S_OFFSET, store.wall + ACK_TIMEOUT_S)
     return draft
+
+
+def _find_last_end(record: bytes, now_ms: int, ended_ms: int, reason: int) -> tuple[int, int]:
+    """Return the time and the reason of a leg's end, or those of another leg that was up then and has ended later.
+
+    The result of a spare leg's BYE may arrive after the call itself has ended. A time after `now_ms` is from before a
+    step of the clock.
+    """
+    for index in range(record[LEG_COUNT_OFFSET]):
+        leg = RECORD_HEADER_BYTES + index * LEG_HEADER_BYTES
+        leg_ended_ms = get_u64(record, leg + LEG_ENDED_MS_OFFSET)
+        if 0 < get_u64(record, leg + LEG_ANSWERED_MS_OFFSET) <= ended_ms < leg_ended_ms <= now_ms:
+            ended_ms, reason = leg_ended_ms, get_u16(record, leg + LEG_END_REASON_OFFSET)
+    return ended_ms, reason
 
 
 def _bye_implies_missed_2xx(record: bytes, store: DialogStore, leg_offset: int, from_caller: bool) -> bool:

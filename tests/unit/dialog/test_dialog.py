@@ -339,6 +339,17 @@ def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(trackers, bye_de
     assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, "the delete delay starts at the response"
 
 
+@pytest.mark.parametrize("spare_status", [200, 408])
+@pytest.mark.parametrize("order", [(b"c", b"b"), (b"b", b"c")], ids=["in order", "the spare leg's result is late"])
+def test_call_with_two_answers_ends_at_its_last_bye_whatever_the_order_of_the_responses(trackers, order, spare_status):
+    trackers.confirmed().on_answer(response(200, b"c"), b"s:2", b"192.0.2.3:5060")
+    byes = {tag: trackers.one.match_dialog(in_dialog_request(b"BYE", 2, b"a", tag)) for tag in order}
+    byes[b"c"].bye_received_ms, byes[b"b"].bye_received_ms = WALL_MS + 10, WALL_MS + 12_000
+    trackers.one.store.set_time(WALL_MS + 32_000)
+    assert [byes[tag].on_bye_response(2, spare_status if tag == b"c" else 200) for tag in order] == [False, True]
+    assert byes[order[-1]].record().ended_ms == WALL_MS + 12_000
+
+
 @pytest.mark.parametrize("replicated", [True, False])
 def test_2xx_after_bye_ends_call_only_if_replicated(tmp_path, replicated):
     trackers = TrackerPair(tmp_path, replicated=replicated)
