@@ -161,7 +161,12 @@ def skip_peer_cseqs(recipient: Party, bye_cseq: int) -> int:
     if store is None or not store.may_lack_peer_changes():
         return bye_cseq
     is_shared = DialogReplicationTimestamps(store.table).is_call_known_to_peers(recipient.dialog.created_ms)
-    return _add_gaps(recipient, bye_cseq, _GAPS_PER_BYE) if is_shared or store.is_split_brain() else bye_cseq
+    return add_bye_gap(recipient, bye_cseq) if is_shared or store.is_split_brain() else bye_cseq
+
+
+def add_bye_gap(recipient: Party, cseq: int) -> int:
+    """Return a CSeq that is so far above `cseq` that no peer has reached it."""
+    return _add_gaps(recipient, cseq, _GAPS_PER_BYE)
 
 
 def _add_gaps(party: Party, cseq: int, count: int) -> int:

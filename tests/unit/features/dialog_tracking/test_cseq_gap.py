@@ -6,7 +6,7 @@ import pytest
 
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.states import EndReason
+from proxy.dialog.states import DialogEvent, EndReason
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from tests.support.cluster.peer_states import set_peer_state
 from tests.support.features.gateway_calls import requests, responses
@@ -65,7 +65,7 @@ def test_rejected_bye_is_sent_once_more_while_the_peer_is_unreachable(node: Node
         take_over(node)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     repeated = requests(node.answer(bye, 500), "BYE")
-    assert [each.message.cseq - bye.message.cseq for each in repeated] == [1_021] * (state == PEERS_RESYNC_PENDING)
+    assert [each.message.cseq - bye.message.cseq for each in repeated] == [10_200] * (state == PEERS_RESYNC_PENDING)
     assert not any(requests(node.answer(each, 500), "BYE") for each in repeated)
 
 
@@ -92,3 +92,15 @@ def test_bye_exceeds_every_cseq_of_a_peer_that_has_the_call(node: Node, is_own: 
         assert bye.message.cseq - last_cseq < 10
         (bye,) = requests(node.answer(bye, 500), "BYE")
     assert (bye.message.cseq - last_cseq) // 1_220 == (10 if peer == "lost during the call" else 0)
+
+
+@pytest.mark.parametrize("is_billed", [False, True], ids=["ended", "removed"])
+def test_rejected_bye_is_sent_once_more_although_the_peer_has_ended_the_call(node: Node, is_billed: bool) -> None:
+    """The BYE was lost throughout a split brain, in which the peer sent a re-INVITE and gave the call up."""
+    (bye,) = requests(node.follow_up(connect(node), "BYE"), "BYE")
+    node.dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.PING_TIMEOUT, 0)
+    if is_billed:
+        node.dialog.remove()
+    (repeated,) = requests(node.answer(bye, 500), "BYE")
+    assert repeated.message.cseq - bye.message.cseq == 10 * 1_020
+    assert not requests(node.answer(repeated, 500), "BYE")
