@@ -73,6 +73,11 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("200015 --faults=links", ""),
         ("310043 --faults=links", ""),
         ("310055 --faults=links", ""),
+        known_failure(
+            "310345 --faults=links",
+            "another request had this branch",
+            "a new node cannot tell that its peer has forwarded a BYE, and gives the retransmission a higher CSeq",
+        ),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
