@@ -1,7 +1,7 @@
 """Runs every call feature in every high availability layout, with real servers and databases.
 
     python -m loadtests.reliability.layouts [--layouts sites anycast] [--scenarios park states] [--quick]
-    python -m loadtests.reliability.layouts --layouts pair --manager pacemaker --scenarios states traffic
+    python -m loadtests.reliability.layouts --layouts pair --manager pacemaker --witness --scenarios states traffic
 
 The nodes run in network namespaces (requires root), with the configuration on each layout's page of the manual and the
 policy of docs/provider.md. Each scenario runs with each party at each site or node: without a fault, across each fault
@@ -13,7 +13,9 @@ transactions that span anycast nodes; `traffic`, which begins during the fault; 
 identifiers of earlier ones.
 
 With --manager, keepalived or Pacemaker moves the virtual IP, with the shipped files. Each of its faults gets new
-hosts, and the report has the longest time for which each site did not respond to OPTIONS.
+hosts, and the report has the longest time for which each site did not respond to OPTIONS. Without --witness, both
+nodes of a pair serve during "split brain" and "rejoin". A case then fails if the phones' ARP entry happens to change in
+the middle of it, because the nodes number their requests and count their calls independently.
 
 Exit status: 1 if a case fails, 77 if namespaces are not permitted.
 """
@@ -73,6 +75,7 @@ def main() -> int:
     parser = build_option_parser(__doc__, token=(1_000, "Corosync's token timeout in milliseconds"))
     add_options(parser, FAULTS | HOST_FAULTS)
     parser.add_argument("--manager", choices=MANAGERS, help="what moves the virtual IP; by default the test does")
+    parser.add_argument("--witness", action="store_true", help="with --manager: add a Redis server as the witness")
     return run_load_test_and_print_report(_run_layouts, parser.parse_args())
 
 

@@ -5,18 +5,20 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
+import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from loadtests.databases.redis_server import RedisServer
 from loadtests.machine.hosts import SimulatedHost
-from loadtests.machine.namespaces import PHONES_NAMESPACE
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE
 from loadtests.nodes import keepalived, pacemaker
 from loadtests.nodes.servers import ServerFailed, wait_until
 from loadtests.phones.wire import ReceivedSipMessage
-from loadtests.reliability.layouts.definitions import Layout
+from loadtests.reliability.layouts.definitions import Layout, format_toml, merge_settings
 from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S, Deployment, Sleep, expect
 from loadtests.reliability.layouts.faults import Fault, survives_blackout, survives_failover
 from loadtests.reliability.layouts.parties import Party
@@ -86,6 +88,17 @@ class HostDeployment(ProcessDeployment):
             (node.directory / "crm").write_text(pacemaker.build_resources(_BINARY, layout.is_cold))
             (node.directory / "etc/corosync").mkdir(parents=True)
             (node.directory / "etc/corosync/corosync.conf").write_text(pacemaker.build_corosync_config(options.token))
+        if options.witness and not layout.is_cold:
+            self._add_witness(stack)
+
+    def _add_witness(self, stack: ExitStack) -> None:
+        witness = RedisServer(self.directory / "witness", "--bind", "127.0.0.1", PHONES_IP, "--appendonly", "no")
+        witness.start()
+        stack.callback(witness.stop)
+        url = witness.database_url().replace("127.0.0.1", PHONES_IP)
+        for node in self.nodes.values():
+            settings = merge_settings(tomllib.loads(node.config_path.read_text()), {"cluster": {"witness": url}})
+            node.config_path.write_text(format_toml(settings))
 
     def route(self, place: int, node: int) -> None:
         self._ip(PHONES_NAMESPACE, f"route replace {self.layout.sip_ips[place]} dev br0")
