@@ -145,14 +145,15 @@ class InDialogSender(ByeSender):
         return partner is None or not partner.is_live
 
     def _is_peer_still_handling_call(self, dialog: Dialog) -> bool:
-        """Return True if a cluster peer has recently changed a call's dialog record, although this
-        node has already become the active node for that call.
+        """Return True if a cluster peer seems to be handling a call, although this node has become responsible for it.
 
         This happens at the end of a split brain. Both nodes then have the virtual IP, but the
         call's messages arrive at the peer. The peer stops handling the call once it learns that
-        this node has become active.
+        this node has become active. With anycast, it happens if all traffic has gone to the peer since the link failed.
         """
         store = self.tracker.store
+        if store.rules.is_anycast_cluster and store.is_isolated():
+            return True
         changed_ms = version_timestamp_ms(dialog.version)
         activated_ms = dialog.sharing_tag_epoch() >> NODE_ID_BITS_IN_TAG_EPOCH
         is_recent = 0 < activated_ms < changed_ms and abs(store.wall_ms - changed_ms) < _PEER_TRANSFER_IDLE_TIMEOUT_MS

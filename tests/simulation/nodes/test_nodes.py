@@ -73,6 +73,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("200015 --faults=links", ""),
         ("310043 --faults=links", ""),
         ("310055 --faults=links", ""),
+        ("320121", ""),
         known_failure(
             "310345 --faults=links",
             "another request had this branch",
