@@ -75,6 +75,11 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("310055 --faults=links", ""),
         ("320121", ""),
         known_failure(
+            "320144",
+            "answered by box",
+            "a restarted anycast node that gets a call before it has synchronised lacks its peer's latest registration",
+        ),
+        known_failure(
             "310345 --faults=links",
             "another request had this branch",
             "a new node cannot tell that its peer has forwarded a BYE, and gives the retransmission a higher CSeq",
