@@ -49,7 +49,7 @@ from proxy.dialog.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id
 from proxy.dialog.record_checks import is_valid_dialog_key
-from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.states import PING_END_REASONS, DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
     apply_ack_to_dialog,
@@ -60,7 +60,7 @@ from proxy.dialog.transitions import (
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 
 _DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
@@ -464,18 +464,19 @@ def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> byt
 
 
 def _copy_with_end_time_of_bye(payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog) -> bytearray | None:
-    """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE `unmatched`.
+    """Return a copy of an ended call's record with the arrival time of the BYE `unmatched` as its end.
 
-    This corrects an end that was recorded before the BYE was applied. The result is None unless
-    `unmatched` is a BYE older than the recorded end, and the leg at `leg_offset` was the last to
-    end.
+    The BYE counts if it is older than the recorded end. If a failed ping has ended the call, the recorded end is only
+    its last sign of life, so a later BYE counts too, provided that it was accepted. The result is None otherwise, and
+    if the leg at `leg_offset` was not the last to end.
     """
     flags = get_u32(payload, layout.FLAGS_OFFSET)
     is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(payload, layout.ENDED_MS_OFFSET)
-    if unmatched.dialog_event != DialogEvent.BYE or not (
-        is_last
-        and _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-    ):
+    is_older = _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    explains_failed_ping = (
+        200 <= unmatched.status < 300 and get_u16(payload, layout.END_REASON_OFFSET) in PING_END_REASONS
+    )
+    if unmatched.dialog_event != DialogEvent.BYE or not is_last or not (is_older or explains_failed_ping):
         return None
     reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)

@@ -74,6 +74,8 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("310043 --faults=links", ""),
         ("310055 --faults=links", ""),
         ("320121", ""),
+        ("320441", ""),
+        ("320492", ""),
         known_failure(
             "320144",
             "answered by box",
