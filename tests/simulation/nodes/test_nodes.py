@@ -75,6 +75,11 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("310055 --faults=links", ""),
         ("320121", ""),
         ("320441", ""),
+        known_failure(
+            "320601",
+            "the BYE of the caller got 481",
+            "a restarted anycast node gets its calls back before it has learnt that its peer has transferred one",
+        ),
         ("320492", ""),
         known_failure(
             "320144",
