@@ -51,6 +51,10 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
     assert totals["excused_calls"] < totals["calls"] / 20
 
 
+SERVES_BEFORE_SYNC = "a restarted anycast node handles calls before it has its peer's latest changes"
+ADOPTS_WITHOUT_TRAFFIC = "an anycast node without traffic acts for a peer that is still serving"
+
+
 class KnownViolation(Exception):
     """A seed still has the violation for which it is listed."""
 
@@ -75,22 +79,20 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("310055 --faults=links", ""),
         ("320121", ""),
         ("320441", ""),
-        known_failure(
-            "320601",
-            "the BYE of the caller got 481",
-            "a restarted anycast node gets its calls back before it has learnt that its peer has transferred one",
-        ),
         ("320492", ""),
-        known_failure(
-            "320144",
-            "answered by box",
-            "a restarted anycast node that gets a call before it has synchronised lacks its peer's latest registration",
-        ),
         known_failure(
             "310345 --faults=links",
             "another request had this branch",
             "a new node cannot tell that its peer has forwarded a BYE, and gives the retransmission a higher CSeq",
         ),
+        known_failure("320144", "answered by box", SERVES_BEFORE_SYNC),
+        known_failure("320601", "the BYE of the caller got 481", SERVES_BEFORE_SYNC),
+        known_failure("320855", "answered by box", SERVES_BEFORE_SYNC),
+        known_failure("320879", "the caller got 200 instead of 487", SERVES_BEFORE_SYNC),
+        known_failure("320670", "left ringing", ADOPTS_WITHOUT_TRAFFIC),
+        known_failure("320672", "the transferee was never connected", ADOPTS_WITHOUT_TRAFFIC),
+        known_failure("321068", "REGISTER got 401", "not yet diagnosed; it follows the crash of an anycast node"),
+        known_failure("321009", "CDR wrong", "both anycast nodes have a record of a transfer's INVITE after a split"),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
