@@ -49,7 +49,9 @@ def published_policies() -> dict[str, str]:
     # not docs/reference, whose examples are fragments of handlers
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
         blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
-        sources |= {f"{page.name}-{number}": text for number, text in enumerate(blocks, 1)}
+        for number, text in enumerate(blocks, 1):
+            if not text.startswith("@sipherd.on_every_request"):  # an excerpt of the converter's output
+                sources[f"{page.name}-{number}"] = text
     return {name: text for name, text in sources.items() if "on_request(" in text}
 
 
