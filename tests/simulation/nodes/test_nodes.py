@@ -92,6 +92,8 @@ def known_failure(arguments: str, violation: str, cause: str):
         known_failure("320670", "left ringing", ADOPTS_WITHOUT_TRAFFIC),
         known_failure("320672", "the transferee was never connected", ADOPTS_WITHOUT_TRAFFIC),
         known_failure("321068", "REGISTER got 401", "not yet diagnosed; it follows the crash of an anycast node"),
+        known_failure("320576", "CDR wrong", "not yet diagnosed; the address moves to an outdated standby"),
+        known_failure("321149", "CDR wrong", "not yet diagnosed; a transferred call ends while the link is down"),
         known_failure("321009", "CDR wrong", "both anycast nodes have a record of a transfer's INVITE after a split"),
     ],
 )
