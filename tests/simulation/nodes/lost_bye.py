@@ -12,7 +12,6 @@ from itertools import product
 from typing import Final
 
 from loadtests.reliability.ledger.agent import UserAgent
-from loadtests.reliability.ledger.traffic import Call
 from tests.simulation.nodes.mid_call import RING_S
 from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_command
 
@@ -39,10 +38,7 @@ class LostByeSimulation(UnpluggedSimulation):
         for kind, is_caller, offset_s in product(("local", "mobile", "incoming"), (True, False), moments):
             call = traffic.start_call([kind])
             call.ring_s = RING_S
-            network.scheduler.call_at(fault_at + offset_s, self._hang_up, call, is_caller)
-
-    def _hang_up(self, call: Call, is_caller: bool) -> None:
-        self.network.traffic._hang_up(call, call.caller if is_caller else call.answered_legs[0])
+            network.scheduler.call_at(fault_at + offset_s, self._hang_up_as, call, is_caller)
 
 
 def main() -> int:

@@ -82,9 +82,6 @@ class SplitPingSimulation(SplitAnswerSimulation):
         for delay_s in (1, 2):
             scheduler.call_later(delay_s, self.faults._fail_over)
 
-    def _hang_up_as(self, call: Call, is_caller: bool) -> None:
-        self.network.traffic._hang_up(call, call.caller if is_caller else call.answered_legs[0])
-
 
 def main() -> int:
     return run_command(__doc__, [SplitAnswerSimulation, SplitPingSimulation], [*_SYNC_DELAY_S])

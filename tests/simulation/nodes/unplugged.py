@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.reliability.ledger import audit
+from loadtests.reliability.ledger.traffic import Call
 from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.__main__ import TMPFS_DIR, print_trace
 from tests.simulation.nodes.simulation import Scenario, Simulation
@@ -24,6 +25,9 @@ class UnpluggedSimulation(Simulation):
 
     fault_after_s = FAULT_AFTER_S
     step_s = 0.25  # between two moments
+
+    def _hang_up_as(self, call: Call, is_caller: bool) -> None:
+        self.network.traffic._hang_up(call, call.caller if is_caller else call.answered_legs[0])
 
     def _list_offsets(self, first_s: float, last_s: float) -> list[float]:
         return [first_s + index * self.step_s for index in range(int((last_s - first_s) / self.step_s))]
