@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from pathlib import Path
 
-from proxy.dialog import cdr_fields
+from proxy.dialog.billing import cdr_fields
 from workers.settings.webhook import EVENT_DESCRIPTIONS
 
 JSON_TYPES = {"bool": "boolean", "str": "string", "int": "number", "float": "number", "list": "list", "dict": "object"}

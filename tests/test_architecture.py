@@ -118,8 +118,8 @@ EXCEPTIONS = {
         "engines and drivers, is in workers/storage alone"
     ),
     ("proxy.storage.statements", "sqlalchemy"): "as proxy.storage.schema",
-    ("proxy.storage.statements", "proxy.dialog.rows"): "where a row of a dialog has its version",
-    ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.rows",
+    ("proxy.storage.statements", "proxy.dialog.encoding.rows"): "where a row of a dialog has its version",
+    ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.encoding.rows",
     ("workers.cli.command_line", "converter.command"): "`sipherd convert` starts the converter",
 }
 # Fast paths that duplicate the general code; tests run both on the same messages.
@@ -347,10 +347,12 @@ def test_the_recommended_policy_api_does_not_import_the_first():
 
 
 def test_only_the_dialog_package_uses_record_offsets():
-    offsets = set(re.findall(r"(?m)^\w+_OFFSET\b", (ROOT / "proxy/dialog/layout.py").read_text()))
+    offsets = set(re.findall(r"(?m)^\w+_OFFSET\b", (ROOT / "proxy/dialog/encoding/layout.py").read_text()))
     for path in sources():
-        if path.parent.name != "dialog" and "proxy.dialog.layout" in imports(path):
-            assert not offsets & set(re.findall(r"\w+", path.read_text())), f"{path}: use proxy/dialog/header.py"
+        if not path.is_relative_to(ROOT / "proxy/dialog") and "proxy.dialog.encoding.layout" in imports(path):
+            assert not offsets & set(re.findall(r"\w+", path.read_text())), (
+                f"{path}: use proxy/dialog/encoding/header.py"
+            )
 
 
 def test_call_logic_learns_of_peers_and_leases_only_from_the_dialog_store():
@@ -366,7 +368,7 @@ def test_call_logic_learns_of_peers_and_leases_only_from_the_dialog_store():
 def test_work_on_calls_has_no_pacer_of_its_own():
     """The `JobRunner` paces it, and its delays are cancellable timers (rule R38)."""
     paths = [*ROOT.glob("proxy/features/media_moves/*.py"), ROOT / "workers/udp/due_dialogs.py"]
-    names = "recording/recordings", "uac/resumption", "uac/exchange", "dialog_tracking/takeover_scan"
+    names = "recording/recordings", "uac/resumption", "uac/exchange", "dialog_tracking/failover/takeover_scan"
     paths += [ROOT / f"proxy/features/{name}.py" for name in names]
     pacing = re.compile(r"\b(TimerOwner|OneShotCallback|timers\.start|heapq|background_steps|\w*coroutine\.send)\b")
     assert [(path.name, *found) for path in paths if (found := pacing.findall(path.read_text()))] == []
@@ -384,9 +386,9 @@ def test_one_function_judges_a_partys_packet_counts():
 def test_takeover_scans_the_dialog_table_only_in_slices():
     scan = re.compile(r"\b(?:iter_batches|scan_inactive_records|table\.scan)[(, ]")
     names = (
-        "dialog_tracking/takeover_scan",
-        "dialog_tracking/takeover",
-        "dialog_tracking/failed_calls",
+        "dialog_tracking/failover/takeover_scan",
+        "dialog_tracking/failover/takeover",
+        "dialog_tracking/failover/failed_calls",
         "uac/resumption",
     )
     paths = [*(ROOT / f"proxy/features/{name}.py" for name in names), ROOT / "workers/udp/request_recovery.py"]
@@ -530,7 +532,9 @@ def test_compiled_classes_declare_their_fields():
 def test_only_the_dialog_package_touches_the_encoded_dialog_record():
     """See rule R33."""
     sources = [path for package in ("proxy", "workers") for path in (ROOT / package).rglob("*.py")]
-    assert {path.parent for path in sources if "encoded_record" in path.read_text()} == {ROOT / "proxy/dialog"}
+    users = [path for path in sources if "encoded_record" in path.read_text()]
+    assert users
+    assert [path for path in users if not path.is_relative_to(ROOT / "proxy/dialog")] == []
 
 
 def test_no_module_imports_from_a_test_module():

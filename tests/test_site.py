@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.cdr_fields import CallDetailRecord
+from proxy.dialog.billing.cdr_fields import CallDetailRecord
 from tests.support.markdown import anchors
 from workers.cli.quick_commands import format_help_by_topic
 from workers.control.commands import command_help
@@ -103,7 +103,7 @@ def test_help_and_reference_list_every_command_under_one_topic():
 
 
 def test_cdr_reference_has_exactly_the_fields_that_are_written():
-    source = (DOCS.parent / "proxy/dialog/call_detail.py").read_text()
+    source = (DOCS.parent / "proxy/dialog/billing/call_detail.py").read_text()
     assert set(re.findall(r'[{,]"(\w+)":', source)) == set(CallDetailRecord.__annotations__)
 
 

@@ -19,7 +19,7 @@ from loadtests.nodes.servers import PASSWORD
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX
 from loadtests.nodes.worker_benchmark import SDP, ValgrindInstructionCounter, WorkerBenchmark
-from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.billing.clock_steps import SteadyClock
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
 from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.media.bencode import bencode_dumps, bencode_loads

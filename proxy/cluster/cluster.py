@@ -75,7 +75,7 @@ class Cluster:
         self.quota_coordinator = QuotaCoordinator(settings, self.outbox, self.link_by_peer, channel_counters)
         self.replication.this_node_supports_gateway_quotas = channel_counters is not None
         self.enabled = True
-        # see proxy/dialog/clock_steps.py; 0 without dialogs
+        # see proxy/dialog/billing/clock_steps.py; 0 without dialogs
         self.dialog_clock_minus_monotonic_ms = 0
         self.lone_takeover_at = NEVER_SEEN_TIMESTAMP  # when this node last took a lease while its peers were silent
         self.is_idle = False  # at the last check, only heartbeats were due

@@ -80,7 +80,7 @@ at once when a peer comes back. The sequence counts heartbeats.
     u8   enabled (0 if an operator has disabled the node)
     u16  number of neighbours; each: u16 node, u8 the link is two-way
     u16  number of sharing tags; each: u64 epoch, u16 holder, u8 name length, name
-    u64  steady clock in milliseconds (proxy/dialog/clock_steps.py); 0 or absent if there is none
+    u64  steady clock in milliseconds (proxy/dialog/billing/clock_steps.py); 0 or absent if there is none
 
 A node is down after 1500 ms without a heartbeat. A direct route needs two-way connectivity;
 otherwise the next hop is the reachable node with the lowest ID that reaches the destination.

@@ -128,7 +128,7 @@ class DialogReplicationMonitor:
         every second.
 
         The dialog clock drives dialog timers and ignores wall clock steps (the "steady clock" of
-        proxy/dialog/clock_steps.py). All nodes follow the clock of the node that is active for
+        proxy/dialog/billing/clock_steps.py). All nodes follow the clock of the node that is active for
         `sharing_tag`. Without a tag, they follow the running node with the lowest ID.
         """
         cluster, membership = self.cluster, self.cluster.membership

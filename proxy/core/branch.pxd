@@ -1,6 +1,6 @@
 cimport cython
-from proxy.dialog.nat cimport nat_address_for_contact
-from proxy.dialog.route_set cimport remote_target
+from proxy.dialog.legs.nat cimport nat_address_for_contact
+from proxy.dialog.legs.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.reply cimport ReplyRewriter

@@ -20,8 +20,8 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.reply import ReplyRewriter
-from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.route_set import remote_target
+from proxy.dialog.legs.nat import nat_address_for_contact
+from proxy.dialog.legs.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_BRANCHES
 from proxy.limits.counters import INVITE_RING_TIMEOUTS, TIMER_C_FIRED

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.next_hop.flows import filter_reachable_targets
 from proxy.core.privacy import is_trusted_address
-from proxy.dialog.default_cause import default_cause
-from proxy.dialog.rejection_sources import (
+from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.billing.rejection_sources import (
     REJECTED_BAD_REQUEST,
     REJECTED_NO_ANSWER,
     REJECTED_NO_GATEWAY,

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.nat cimport caller_nat_address
+from proxy.dialog.legs.nat cimport caller_nat_address
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.signing.flow_token cimport (
     rewrite_contact_with_nat_address, build_flow_token, nat_address_from_flow_tokens,

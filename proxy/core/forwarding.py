@@ -34,10 +34,10 @@ from proxy.core.signing.from_to_token import (
     replace_host_in_contact,
 )
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
-from proxy.dialog.nat import caller_nat_address
-from proxy.dialog.topology_hiding import TopologyHidingState
-from proxy.dialog.trunk import Trunk, find_trunk
+from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
+from proxy.dialog.feature_state.trunk import Trunk, find_trunk
+from proxy.dialog.legs.nat import caller_nat_address
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from proxy.core.privacy import is_anonymous_uri
 from proxy.core.reject_reasons import CdrFields, is_challenge_meant_for_caller, record_branch_failure
-from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.default_cause import default_cause
-from proxy.dialog.optional_fields import (
+from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.encoding.optional_fields import (
     CALLED_NUMBER_FIELD,
     CAUSE_FIELD,
     FAILURE_DETAILS_FIELD,

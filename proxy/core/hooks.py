@@ -19,7 +19,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.registry import HOOK_NAMES, FeatureRegistry
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import TopologyHidingState
+from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
 from proxy.registrar.lookup import Target
 from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import make_proxy_request
-from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.errors import BadMessage
 from proxy.limits import overload
 from proxy.limits.counters import (

@@ -14,8 +14,8 @@ from proxy.core.request import ServerRequest
 from proxy.core.runner import StrOrBytes
 from proxy.core.targets import reachable_targets
 from proxy.core.user import User
+from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, ensure_str

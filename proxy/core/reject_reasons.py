@@ -9,17 +9,8 @@ from __future__ import annotations
 from proxy.core.branch import Branch
 from proxy.core.diagnosis import diagnose_branch, diagnose_local_rejection
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.default_cause import default_cause
-from proxy.dialog.optional_fields import (
-    CALLED_NUMBER_FIELD,
-    CAUSE_FIELD,
-    EMERGENCY_FIELD,
-    FAILURE_DETAILS_FIELD,
-    GATEWAYS_TRIED_FIELD,
-    REJECTED_BY_FIELD,
-    REJECTION_PHRASE_FIELD,
-)
-from proxy.dialog.rejection_sources import (
+from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.billing.rejection_sources import (
     REJECTED_BY_GATEWAY,
     REJECTED_BY_PHONE,
     REJECTED_BY_POLICY,
@@ -29,6 +20,15 @@ from proxy.dialog.rejection_sources import (
     REJECTED_NO_ANSWER,
     REJECTED_NO_REGISTERED_PHONE,
     REJECTION_SOURCES,
+)
+from proxy.dialog.encoding.optional_fields import (
+    CALLED_NUMBER_FIELD,
+    CAUSE_FIELD,
+    EMERGENCY_FIELD,
+    FAILURE_DETAILS_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
 )
 from proxy.errors import BadMessage
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME

@@ -30,7 +30,11 @@ from proxy.core.relay_future import RelayFuture
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
-from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_BY_OVERLOAD_CONTROL, REJECTED_INTERNAL_ERROR
+from proxy.dialog.billing.rejection_sources import (
+    REJECTED_BAD_REQUEST,
+    REJECTED_BY_OVERLOAD_CONTROL,
+    REJECTED_INTERNAL_ERROR,
+)
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
 from proxy.limits import bounds, causes
 from proxy.limits import counters as counter_ids

@@ -7,7 +7,7 @@ from proxy.core.forwarding cimport ForwardingState
 from proxy.core.signing.flow_token cimport (
     build_edits_to_add_callee_flow_token, rewrite_contact_with_nat_address,
 )
-from proxy.dialog.route_set cimport has_contact_uri, remote_target
+from proxy.dialog.legs.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_response, build_response

@@ -18,7 +18,7 @@ from proxy.core.branch import (
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.reconnecting_phones import follow_caller
 from proxy.core.signing.flow_token import build_edits_to_add_callee_flow_token, rewrite_contact_with_nat_address
-from proxy.dialog.route_set import has_contact_uri, remote_target
+from proxy.dialog.legs.route_set import has_contact_uri, remote_target
 from proxy.limits.counters import RESPONSES_FORWARDED, STATEFUL_RESPONSES_GENERATED, STATEFUL_RESPONSES_RELAYED
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message

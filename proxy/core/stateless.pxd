@@ -1,8 +1,8 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest, make_proxy_request
 from proxy.core.hooks cimport DialogObserver, get_topology_hiding_hooks
-from proxy.dialog.nat cimport nat_address_for_contact
-from proxy.dialog.route_set cimport remote_target
+from proxy.dialog.legs.nat cimport nat_address_for_contact
+from proxy.dialog.legs.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
 from proxy.core.signing.flow_token cimport (

@@ -29,8 +29,8 @@ from proxy.core.signing.flow_token import (
     sign_callee_contact,
 )
 from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
-from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.route_set import remote_target
+from proxy.dialog.legs.nat import nat_address_for_contact
+from proxy.dialog.legs.route_set import remote_target
 from proxy.errors import NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (

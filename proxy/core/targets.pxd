@@ -4,7 +4,7 @@ from proxy.dialog.view cimport Party
 from proxy.sip.address cimport Address
 from proxy.core.hooks cimport Feature, get_topology_hiding_hooks
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.nat cimport is_private_address
+from proxy.dialog.legs.nat cimport is_private_address
 from proxy.dialog.validation cimport is_same_user_host_and_port
 from proxy.registrar.lookup cimport Target, is_sips, has_tls_transport, lookup, target_for
 from proxy.core.next_hop.flows cimport (

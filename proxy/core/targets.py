@@ -23,7 +23,7 @@ from proxy.core.next_hop.flows import (
 )
 from proxy.core.next_hop.leg_route import LegRoute
 from proxy.core.next_hop.moved_phones import find_moved_party, find_moved_phone
-from proxy.dialog.nat import is_private_address
+from proxy.dialog.legs.nat import is_private_address
 from proxy.dialog.validation import is_same_user_host_and_port
 from proxy.dialog.view import Party
 from proxy.registrar.binding import Binding
@@ -39,11 +39,11 @@ from proxy.sip.references import split_replaces_value
 from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 if cython.compiled:
-    from cython.cimports.proxy.dialog.nat import host_of  # type: ignore[import-untyped]
-    from cython.cimports.proxy.dialog.party_location import read_nat_address  # type: ignore[import-untyped]
+    from cython.cimports.proxy.dialog.legs.nat import host_of  # type: ignore[import-untyped]
+    from cython.cimports.proxy.dialog.legs.party_location import read_nat_address  # type: ignore[import-untyped]
 else:
-    from proxy.dialog.nat import host_of
-    from proxy.dialog.party_location import read_nat_address
+    from proxy.dialog.legs.nat import host_of
+    from proxy.dialog.legs.party_location import read_nat_address
 
 
 def target_for_request_uri(forwarding_state: ForwardingState) -> Target:

@@ -1,18 +1,20 @@
 cimport cython
 
-from proxy.dialog.fields cimport (
+from proxy.dialog.encoding.fields cimport (
     copy_with_optional_field, is_in_dialog_profile, list_profile_keys,
     mutable_copy_with_optional_field,
     copy_dialog_with_profile_added, read_optional_field_value,
 )
-from proxy.dialog.header cimport count_profiles, read_state
-from proxy.dialog.record cimport read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, replace_dialog_field
+from proxy.dialog.encoding.header cimport count_profiles, read_state
+from proxy.dialog.encoding.record cimport (
+    read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, replace_dialog_field,
+)
+from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.transitions cimport (
     CalleeResponse, apply_bye_response_to_dialog, apply_1xx_to_dialog, apply_2xx_to_dialog, apply_ack_to_dialog,
     mark_leg_answered_without_2xx, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
     was_call_setup_timer_restarted_recently,
 )
-from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.view cimport DialogView, Party
 from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u64, put_u16
 from proxy.sip.message cimport Message

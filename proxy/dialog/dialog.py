@@ -13,9 +13,9 @@ from typing import Any, Unpack
 
 import cython
 
-from proxy.dialog.clock_steps import encode_clock_step
-from proxy.dialog.cseq_shift import note_received_cseq
-from proxy.dialog.fields import (
+from proxy.dialog.billing.clock_steps import encode_clock_step
+from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
+from proxy.dialog.encoding.fields import (
     copy_dialog_with_profile_added,
     copy_with_optional_field,
     is_in_dialog_profile,
@@ -23,8 +23,8 @@ from proxy.dialog.fields import (
     mutable_copy_with_optional_field,
     read_optional_field_value,
 )
-from proxy.dialog.header import count_profiles, read_state
-from proxy.dialog.layout import (
+from proxy.dialog.encoding.header import count_profiles, read_state
+from proxy.dialog.encoding.layout import (
     ANSWERED_MS_OFFSET,
     BYE_PENDING_FLAGS,
     CREATED_MS_OFFSET,
@@ -39,23 +39,23 @@ from proxy.dialog.layout import (
     PROFILES_INDEX,
     WRITE_FAILED_SENTINEL,
 )
-from proxy.dialog.optional_fields import (
+from proxy.dialog.encoding.optional_fields import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     REJECTED_BY_FIELD,
     SETUP_STATE_FIELD,
 )
-from proxy.dialog.pending_byes import mark_byes_pending
-from proxy.dialog.reachability import put_address_time_ms
-from proxy.dialog.record import (
+from proxy.dialog.encoding.record import (
     find_leg_offset,
     format_dialog_id,
     read_dialog_id,
     read_leg_field,
     replace_dialog_field,
 )
-from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
-from proxy.dialog.replica_merge import is_dialog_tombstone
+from proxy.dialog.legs.cseq_shift import note_received_cseq
+from proxy.dialog.legs.pending_byes import mark_byes_pending
+from proxy.dialog.legs.reachability import put_address_time_ms
+from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.layout import FLAGS_BY_OPENSIPS_LETTER
+from proxy.dialog.encoding.layout import FLAGS_BY_OPENSIPS_LETTER
+from proxy.dialog.timers.intervals import DialogTimerSettings
 
 
 class DialogTrackingSettings:

@@ -1,10 +1,10 @@
 cimport cython
 
 from proxy.versions.hlc cimport HybridClock
-from proxy.dialog.profiles cimport DialogProfiles
-from proxy.dialog.record cimport (
+from proxy.dialog.encoding.record cimport (
     is_record_well_formed, read_dialog_string, packed_early_and_active_count,
 )
+from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable

@@ -9,9 +9,8 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
-from proxy.dialog.intervals import ANYCAST_TAKEOVER_DELAY_S, DIALOG_ABANDONED_AFTER_S
-from proxy.dialog.layout import (
+from proxy.dialog.billing.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
+from proxy.dialog.encoding.layout import (
     CLEANUP_PENDING_FLAGS,
     DIALOG_ID_NODE_OFFSET,
     FLAG_CDR_WRITE_STARTED,
@@ -25,13 +24,14 @@ from proxy.dialog.layout import (
     TIMEOUT_AT_S_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
-from proxy.dialog.replica_merge import make_dialog_tombstone
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.replication.replica_merge import make_dialog_tombstone
 from proxy.dialog.retry_queue import RetryQueue
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
+from proxy.dialog.timers.intervals import ANYCAST_TAKEOVER_DELAY_S, DIALOG_ABANDONED_AFTER_S
 from proxy.errors import LockTimeout, ShmError
 from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_CHANGES_LOST, DIALOG_UPDATES_LOST, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable

@@ -1,11 +1,13 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog, make_dialog
-from proxy.dialog.record cimport new_dialog_record, read_dialog_id, format_dialog_id, is_record_well_formed, dialog_key
-from proxy.dialog.route_set cimport extract_route_set_to_caller, remote_target
+from proxy.dialog.encoding.record cimport (
+    new_dialog_record, read_dialog_id, format_dialog_id, is_record_well_formed, dialog_key,
+)
+from proxy.dialog.legs.route_set cimport extract_route_set_to_caller, remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
-from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.dialog.store cimport DialogStore, dialog_record_version
+from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.opensips_hash cimport cluster_wide_dialog_id
 from proxy.shm.packed cimport get_u32, get_u64

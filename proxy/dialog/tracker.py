@@ -15,15 +15,9 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.clock_steps import encode_clock_step
-from proxy.dialog.deferred_messages import (
-    MessageAwaitingDialog,
-    on_unmatched_ack_or_bye,
-    update_dialog_or_defer_message,
-)
+from proxy.dialog.billing.clock_steps import encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.layout import (
+from proxy.dialog.encoding.layout import (
     ANSWERED_MS_OFFSET,
     BYE_PENDING_FLAGS,
     CREATED_MS_OFFSET,
@@ -41,16 +35,22 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
-from proxy.dialog.optional_fields import ANY_DIALOG_ID_FIELD, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
-from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
-from proxy.dialog.record import (
+from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
+from proxy.dialog.encoding.record import (
     dialog_key,
     format_dialog_id,
     is_record_well_formed,
     new_dialog_record,
     read_dialog_id,
 )
-from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
+from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.legs.route_set import extract_route_set_to_caller, remote_target
+from proxy.dialog.replication.deferred_messages import (
+    MessageAwaitingDialog,
+    on_unmatched_ack_or_bye,
+    update_dialog_or_defer_message,
+)
+from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import extract_sdp_to_store

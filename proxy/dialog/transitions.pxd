@@ -1,12 +1,12 @@
 cimport cython
 
-from proxy.dialog.record cimport (
+from proxy.dialog.encoding.record cimport (
     end_all_legs, find_leg_offset, mutable_copy_with_added_leg, read_leg_field,
     read_dialog_string,
     copy_with_added_leg, replace_leg_field,
     replace_dialog_field,
 )
-from proxy.dialog.route_set cimport (
+from proxy.dialog.legs.route_set cimport (
     has_contact_uri, extract_route_set_to_callee, remote_target,
 )
 from proxy.dialog.store cimport DialogStore

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import read_system_clock_jump_ms
-from proxy.dialog.deadlines import FLAGS_NEEDING_CHECK_BEFORE_EXPIRY, OPTIONS_PING_FLAGS, next_dialog_timer_deadline
-from proxy.dialog.intervals import ACK_TIMEOUT_S, BYE_RECHECK_INTERVAL_S
-from proxy.dialog.layout import (
+from proxy.dialog.billing.clock_steps import read_system_clock_jump_ms
+from proxy.dialog.encoding.layout import (
     ANSWERED_MS_OFFSET,
     CALLER_CONTACT_INDEX,
     CLEANUP_PENDING_FLAGS,
@@ -57,8 +55,8 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     TIMEOUT_AT_S_OFFSET,
 )
-from proxy.dialog.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-from proxy.dialog.record import (
+from proxy.dialog.encoding.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+from proxy.dialog.encoding.record import (
     copy_with_added_leg,
     end_all_legs,
     find_leg_offset,
@@ -68,9 +66,15 @@ from proxy.dialog.record import (
     replace_dialog_field,
     replace_leg_field,
 )
-from proxy.dialog.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
+from proxy.dialog.legs.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore
+from proxy.dialog.timers.deadlines import (
+    FLAGS_NEEDING_CHECK_BEFORE_EXPIRY,
+    OPTIONS_PING_FLAGS,
+    next_dialog_timer_deadline,
+)
+from proxy.dialog.timers.intervals import ACK_TIMEOUT_S, BYE_RECHECK_INTERVAL_S
 from proxy.dialog.view import DialogView
 from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_URI_BYTES
 from proxy.sip.message import Message

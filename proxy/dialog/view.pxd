@@ -1,13 +1,13 @@
 cimport cython
 
-from proxy.dialog.account cimport read_caller_account
-from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
-from proxy.dialog.header cimport count_legs, leg_offset_at, read_state
-from proxy.dialog.nat cimport host_of
-from proxy.dialog.record cimport (
+from proxy.dialog.billing.account cimport read_caller_account
+from proxy.dialog.encoding.fields cimport copy_with_optional_field, read_optional_field_value
+from proxy.dialog.encoding.header cimport count_legs, leg_offset_at, read_state
+from proxy.dialog.encoding.record cimport (
     copy_with_added_leg, find_leg_offset, format_dialog_id, read_dialog_string, read_leg_field, replace_dialog_field,
     replace_leg_field, read_dialog_id,
 )
+from proxy.dialog.legs.nat cimport host_of
 from proxy.shm.named_values cimport decode_pairs, encode_pairs, find_value_by_name
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, immutable_copy, mutable_copy
 from proxy.sip.grammar cimport find_byte, slice_bytes

@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
 import cython
 
-from proxy.dialog import layout, optional_fields
-from proxy.dialog.account import read_caller_account
-from proxy.dialog.bridge import Bridge, CallPartyReference, ParkingState, TransferState
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
-from proxy.dialog.header import count_legs, format_cdr_dialog_id, leg_offset_at, read_state
-from proxy.dialog.layout import (
+from proxy.dialog.billing.account import read_caller_account
+from proxy.dialog.encoding import layout, optional_fields
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
+from proxy.dialog.encoding.header import count_legs, format_cdr_dialog_id, leg_offset_at, read_state
+from proxy.dialog.encoding.layout import (
     FLAG_CALLER_IS_GATEWAY,
     FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
@@ -31,8 +30,7 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
     VARIABLES_INDEX,
 )
-from proxy.dialog.nat import host_of
-from proxy.dialog.record import (
+from proxy.dialog.encoding.record import (
     copy_with_added_leg,
     find_leg_offset,
     format_dialog_id,
@@ -42,8 +40,10 @@ from proxy.dialog.record import (
     replace_dialog_field,
     replace_leg_field,
 )
+from proxy.dialog.feature_state.bridge import Bridge, CallPartyReference, ParkingState, TransferState
+from proxy.dialog.feature_state.trunk import Trunk
+from proxy.dialog.legs.nat import host_of
 from proxy.dialog.states import DialogState
-from proxy.dialog.trunk import Trunk
 from proxy.limits.bounds import MAX_DIALOG_VARIABLES_BYTES, MAX_ENCODED_DIALOG_VARIABLES_BYTES
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
 

@@ -95,7 +95,7 @@ class HistoryEvent(NamedTuple):
     callee_aor: bytes = b""  # the callee
     source: bytes = b""  # address and port
     call_id: bytes = b""
-    rejected_by: bytes = b""  # source of the rejection, see proxy/dialog/rejection_sources.py
+    rejected_by: bytes = b""  # source of the rejection, see proxy/dialog/billing/rejection_sources.py
     phrase: bytes = b""  # reason phrase, or the phone's User-Agent
     gateways: bytes = b""
     number: bytes = b""  # the number as it was sent

@@ -18,7 +18,7 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.sql import Select
 from sqlalchemy.sql.dml import Delete, Insert
 
-from proxy.dialog.rows import VARS_COLUMN_PREFIX
+from proxy.dialog.encoding.rows import VARS_COLUMN_PREFIX
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema
 from proxy.storage.schema import POSTGRESQL

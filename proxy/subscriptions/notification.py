@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final, NamedTuple
 
-from proxy.dialog.local_requests import MAX_FORWARDS, InDialogDestination
+from proxy.dialog.legs.local_requests import MAX_FORWARDS, InDialogDestination
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.subscriptions.subscriptions import (

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
 from proxy.errors import TableFull

@@ -14,10 +14,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from proxy.dialog import layout
-from proxy.dialog.header import read_state
-from proxy.dialog.record import is_record_well_formed
-from proxy.dialog.remote_phones import find_remote_phone
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.header import read_state
+from proxy.dialog.encoding.record import is_record_well_formed
+from proxy.dialog.legs.remote_phones import find_remote_phone
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView, Party
 from proxy.errors import BadMessage

@@ -12,8 +12,8 @@ import pytest
 from converter.compare.isolated_network import run_isolated
 from converter.compare.scenarios import ScenarioPlayer
 from loadtests.nodes.rtpengine import Rtpengine
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from tests.support.convert.oracle.cases import DOMAIN, Case, parse_cases
 from tests.support.convert.oracle.converted import KitNetwork, compare_case, convert_case, format_steps, list_decisions
 from tests.support.convert.oracle.original import Results, call_label, is_installed, play_all

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from proxy.dialog import decoded
-from proxy.dialog.ended_call import build_call_history_entry
+from proxy.dialog.billing.ended_call import build_call_history_entry
+from proxy.dialog.encoding import decoded
 from proxy.features.gateways.failover import Gateways
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER

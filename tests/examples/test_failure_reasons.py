@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.ended_call import build_call_history_entry
+from proxy.dialog.billing.ended_call import build_call_history_entry
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.registrar.expire import expire_bindings, expiry_cutoffs_without_cluster
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import CallAndRegistrationHistory

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.billing.call_detail import build_cdr
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit, credentials
 

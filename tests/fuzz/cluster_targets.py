@@ -8,14 +8,14 @@ from proxy.cluster import frames
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.deadlines import due_keepalive_method, next_dialog_timer_deadline, reason_to_end_call_now
-from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.local_requests import NO_CONTENT, build_in_dialog_request, in_dialog_destination_of
-from proxy.dialog.pending_byes import mark_byes_pending
-from proxy.dialog.replica_merge import DialogCodec
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.decoded import decode_dialog_record, encode_dialog_record
+from proxy.dialog.legs.local_requests import NO_CONTENT, build_in_dialog_request, in_dialog_destination_of
+from proxy.dialog.legs.pending_byes import mark_byes_pending
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.states import EndReason
+from proxy.dialog.timers.deadlines import due_keepalive_method, next_dialog_timer_deadline, reason_to_end_call_now
+from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.dialog.view import DialogView
 from proxy.errors import BadClusterFrame, BadMessage
 from proxy.registrar.binding import Binding, encode_bindings

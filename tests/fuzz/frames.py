@@ -20,9 +20,9 @@ from proxy.cluster.messages import (
     SnapshotRequest,
     WelcomeMessage,
 )
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import encode_dialog_record as encode_dialog
-from proxy.dialog.layout import FLAG_END_REQUESTED, FLAG_OPTIONS_PING_CALLEE, FLAG_REINVITE_PING_CALLER
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import encode_dialog_record as encode_dialog
+from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_OPTIONS_PING_CALLEE, FLAG_REINVITE_PING_CALLER
 from proxy.dialog.states import DialogState, EndReason
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
+from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.dialog.encoding.layout import FLAG_HAS_SESSION_TIMER
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.header_ids import (
     CONTACT,

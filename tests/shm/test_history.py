@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from proxy.dialog import rejection_sources
+from proxy.dialog.billing import rejection_sources
 from proxy.errors import ShmError
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, hash_search_term_to_bucket, normalize_search_term

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Policy, Request
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import packed_early_and_active_count
-from proxy.dialog.replica_merge import DialogCodec
+from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
+from proxy.dialog.encoding.record import packed_early_and_active_count
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker

@@ -14,7 +14,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import build_request
-from proxy.dialog.opensips_fields import parse_opensips_dialog_variables
+from proxy.dialog.encoding.opensips_fields import parse_opensips_dialog_variables
 from proxy.registrar.rows import LocationRowReader
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema

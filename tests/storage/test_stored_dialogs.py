@@ -9,7 +9,7 @@ from sqlalchemy import Engine, text
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
-from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_COLUMN_PREFIX
+from proxy.dialog.encoding.rows import OPENSIPS_REQUIRED_FLAGS, VARS_COLUMN_PREFIX
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, by_default_on, only_on
 from tests.support.storage.opensips_dialogs import opensips_row

@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from proxy.dialog.header import format_cdr_dialog_id
+from proxy.dialog.encoding.header import format_cdr_dialog_id
 from proxy.errors import SipherdError
 from proxy.shm import table_ids
 from proxy.storage import schema

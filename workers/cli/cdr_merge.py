@@ -18,7 +18,7 @@ from typing import Final, TextIO
 
 import orjson
 
-from proxy.dialog.duplicate_cdrs import CdrFields, CdrSummary, DistinctCalls, summarize_cdr
+from proxy.dialog.billing.duplicate_cdrs import CdrFields, CdrSummary, DistinctCalls, summarize_cdr
 from proxy.errors import SipherdError
 from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, CdrReader, UnreadableCdrLine
 from workers.system.terminal_json import terminal_safe_json

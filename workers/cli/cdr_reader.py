@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from proxy.dialog.duplicate_cdrs import CdrFields, is_cdr
+from proxy.dialog.billing.duplicate_cdrs import CdrFields, is_cdr
 
 MAX_CDR_CHARS: Final = 1 << 20
 _DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {

@@ -11,7 +11,7 @@ import orjson
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
-from proxy.dialog.duplicate_cdrs import CdrFields
+from proxy.dialog.billing.duplicate_cdrs import CdrFields
 from workers.cli.cdr_merge import CdrMerger
 from workers.runtime.cdr_journal import CdrFilePosition
 from workers.storage.cdr_index import DuplicateCheck

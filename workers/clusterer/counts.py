@@ -12,10 +12,10 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
-from proxy.dialog.header import read_owner_node
-from proxy.dialog.outage import Outage
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.encoding.header import read_owner_node
+from proxy.dialog.encoding.record import is_record_well_formed, read_dialog_id
 from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
-from proxy.dialog.record import is_record_well_formed, read_dialog_id
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.counters import LIMIT_COUNTS_FROM_PEERS_DROPPED

@@ -1,11 +1,11 @@
 cimport cython
 
-from proxy.dialog.fields cimport list_profile_keys
-from proxy.dialog.header cimport count_profiles, has_flag, read_created_ms, read_next_check_s, read_state
-from proxy.dialog.profiles cimport DialogProfiles
-from proxy.dialog.record cimport (
+from proxy.dialog.encoding.fields cimport list_profile_keys
+from proxy.dialog.encoding.header cimport count_profiles, has_flag, read_created_ms, read_next_check_s, read_state
+from proxy.dialog.encoding.record cimport (
     packed_early_and_active_count, is_record_well_formed, read_dialog_id, read_dialog_string,
 )
+from proxy.dialog.profiles cimport DialogProfiles
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport TableReplicationAdapter
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.dialog.fields import list_profile_keys
-from proxy.dialog.header import (
+from proxy.dialog.encoding.fields import list_profile_keys
+from proxy.dialog.encoding.header import (
     count_profiles,
     has_flag,
     read_created_ms,
@@ -15,21 +15,21 @@ from proxy.dialog.header import (
     read_next_check_s,
     read_state,
 )
-from proxy.dialog.layout import (
+from proxy.dialog.encoding.layout import (
     FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
     NO_DEADLINE,
     PROFILES_INDEX,
 )
-from proxy.dialog.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
-from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import (
+from proxy.dialog.encoding.record import (
     format_dialog_id,
     is_record_well_formed,
     packed_early_and_active_count,
     read_dialog_id,
     read_dialog_string,
 )
-from proxy.dialog.replica_merge import DialogCodec, displaces_unbilled_call
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.replication.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
+from proxy.dialog.replication.replica_merge import DialogCodec, displaces_unbilled_call
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
 from proxy.errors import LockTimeout, ShmError, TableFull

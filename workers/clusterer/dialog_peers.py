@@ -9,9 +9,9 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.peer_watch import DialogReplicationMonitor
-from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.outage import Outage
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.billing.clock_steps import SteadyClock
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.shm.shared_cluster_state import PEERS_HEARTBEAT_LATE, PEERS_IN_SYNC
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.shm.verdicts import Verdict, read_verdict

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.dialog.call_detail import decode_utf8_for_json
+from proxy.dialog.billing.call_detail import decode_utf8_for_json
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.limits.causes import CAUSES
 from proxy.shm.history import HistoryEvent

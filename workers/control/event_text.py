@@ -9,10 +9,9 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from proxy.dialog.call_detail import decode_utf8_for_json
-from proxy.dialog.default_cause import default_cause
-from proxy.dialog.profiles import PARKED_CALLS_PROFILE
-from proxy.dialog.rejection_sources import (
+from proxy.dialog.billing.call_detail import decode_utf8_for_json
+from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.billing.rejection_sources import (
     REJECTED_AS_WRONG_USER,
     REJECTED_AT_SHUTDOWN,
     REJECTED_BAD_REQUEST,
@@ -34,6 +33,7 @@ from proxy.dialog.rejection_sources import (
     REJECTED_NO_REGISTERED_PHONE,
     REMOTE_REJECTION_SOURCES,
 )
+from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.limits.causes import CAUSES, TRUNK_CREDENTIALS, UNKNOWN_NUMBER
 from proxy.shm.event_ring import normalize_search_term
 from proxy.shm.history import EventKind, HistoryEvent

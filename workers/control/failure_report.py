@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from proxy.dialog.default_cause import default_cause
-from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
+from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.limits.causes import CAUSES, remedy_for
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from workers.control.call_text import list_failed_attempts, list_uncontacted_gateways

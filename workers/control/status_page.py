@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from proxy.dialog.account import extract_user_at_host
+from proxy.dialog.billing.account import extract_user_at_host
 from proxy.errors import ShmError
 from proxy.limits.causes import remedy_for
 from proxy.shm.history import EventCategory, EventKind, HistoryEvent

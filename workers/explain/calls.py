@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
-from proxy.dialog.nat import without_flow
+from proxy.dialog.legs.nat import without_flow
 from proxy.errors import BadMessage, NextHopUnreachable, SipherdError
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.uri import Uri, parse_uri

@@ -10,8 +10,8 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from proxy.core.branch import Branch
-from proxy.dialog.default_cause import default_cause
-from proxy.dialog.recording import load_recording
+from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.feature_state.recording import load_recording
 from proxy.errors import SipherdError
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.causes import CAUSES

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.change_filter import CallChangeFilter
+from proxy.dialog.encoding.change_filter import CallChangeFilter
 from proxy.errors import LockTimeout
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from proxy.dialog.record import is_record_well_formed, read_dialog_id
+from proxy.dialog.encoding.record import is_record_well_formed, read_dialog_id
 from proxy.dialog.view import DialogView
-from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state
 from proxy.shm.dialog_table import DialogTable
 from proxy.subscriptions.site_calls import SiteCallStates
 from proxy.subscriptions.user_calls import UserCallIndex

@@ -7,7 +7,7 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from proxy.dialog.duplicate_cdrs import parse_cdr_line
+from proxy.dialog.billing.duplicate_cdrs import parse_cdr_line
 
 CDR_JOURNAL_FILE: Final = "cdr-files.list"
 MAX_JOURNAL_ENTRIES: Final = 2_000

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore

@@ -17,7 +17,7 @@ from proxy.core.proxy_core import ProxyCore
 from proxy.features.auth.known_transferor import UdpReferUsers
 from proxy.features.caller_id.claims import InDialogScreening
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.leg_guard import LegGuard
+from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.policy_tools.ratelimit import Ratelimit

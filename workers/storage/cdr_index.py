@@ -4,10 +4,10 @@ Several nodes may write a CDR for the same call, and a file may be read twice. T
 dialog ID. The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
 
 It also records a precedence value for the CDR, which decides which of two CDRs for one call is kept
-(see proxy/dialog/duplicate_cdrs.py).
+(see proxy/dialog/billing/duplicate_cdrs.py).
 
-An entry's ID is a hash of the call's key. A caller can repeat that key (proxy/dialog/call_identity.py), so each further
-call with it has half the hash plus the second of its start as its ID.
+An entry's ID is a hash of the call's key. A caller can repeat that key (proxy/dialog/replication/call_identity.py), so
+each further call with it has half the hash plus the second of its start as its ID.
 
 If two nodes insert the same call at the same moment, one transaction violates the index's primary
 key and is retried.
@@ -24,8 +24,8 @@ from typing import Any, Final, NamedTuple
 import orjson
 from sqlalchemy import ColumnElement, Connection, Table, delete, insert, literal, select, update
 
-from proxy.dialog.call_identity import MAX_START_DIFFERENCE_MS, is_same_call
-from proxy.dialog.duplicate_cdrs import CdrFields, CdrSummary, end_ms_of_rank, select_best_cdrs, summarize_cdr
+from proxy.dialog.billing.duplicate_cdrs import CdrFields, CdrSummary, end_ms_of_rank, select_best_cdrs, summarize_cdr
+from proxy.dialog.replication.call_identity import MAX_START_DIFFERENCE_MS, is_same_call
 from proxy.storage import schema
 
 CDR_INDEX_RETENTION_S: Final = 7 * 86_400

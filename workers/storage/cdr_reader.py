@@ -12,7 +12,7 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Final
 
-from proxy.dialog.duplicate_cdrs import CdrFields, parse_cdr_line
+from proxy.dialog.billing.duplicate_cdrs import CdrFields, parse_cdr_line
 from workers.runtime.cdr_journal import CdrFilePosition, parse_file_start
 from workers.system.rotated_files import MAX_ROTATED_FILES, RECENT_ROTATED_FILES, list_recent_rotated_files
 

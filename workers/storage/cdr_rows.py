@@ -10,7 +10,7 @@ import orjson
 from sqlalchemy import Column, Connection, MetaData, Table, insert, inspect
 
 from proxy.constants import reason_phrase
-from proxy.dialog.duplicate_cdrs import CdrFields
+from proxy.dialog.billing.duplicate_cdrs import CdrFields
 from proxy.storage import schema
 from workers.storage.cdr_index import CdrRow, DuplicateCheck, select_new_rows
 from workers.storage.database_clock import make_past_time_formatter

@@ -11,7 +11,7 @@ import weakref
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.encoding.decoded import DialogRecord
 from workers.settings.sections import Config
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.shutdown_marker import read_marker_row, write_marker_row

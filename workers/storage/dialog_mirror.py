@@ -7,13 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
-from proxy.dialog.fields import list_profile_keys
-from proxy.dialog.header import read_state
-from proxy.dialog.outage import Outage
-from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id
-from proxy.dialog.rows import (
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.fields import list_profile_keys
+from proxy.dialog.encoding.header import read_state
+from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id
+from proxy.dialog.encoding.rows import (
     STATES_STORED_IN_DATABASE,
     ascii_only_row,
     dialog_record_from_row,
@@ -22,6 +21,7 @@ from proxy.dialog.rows import (
     read_row_version,
     resume_timers,
 )
+from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
 from proxy.errors import CorruptRecord, ShmError

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, func, select
 
-from proxy.dialog.opensips_fields import parse_opensips_list
-from proxy.dialog.rows import read_row_version
+from proxy.dialog.encoding.opensips_fields import parse_opensips_list
+from proxy.dialog.encoding.rows import read_row_version
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema

@@ -11,13 +11,13 @@ import secrets
 import time
 from typing import Final
 
-from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.outage import Outage
+from proxy.dialog.billing.clock_steps import SteadyClock
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.record import read_dialog_id
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogState
+from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_GATEWAYS, MAX_PROFILES_PER_DIALOG
 from proxy.shm import table_ids

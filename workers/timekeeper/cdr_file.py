@@ -10,7 +10,7 @@ from typing import Final
 
 import cython
 
-from proxy.dialog.duplicate_cdrs import parse_cdr_line
+from proxy.dialog.billing.duplicate_cdrs import parse_cdr_line
 from workers.runtime.cdr_journal import CdrFilePosition, parse_file_start, record_file_end
 from workers.system.rotated_files import list_recent_rotated_files
 from workers.system.terminal_json import terminal_safe_json

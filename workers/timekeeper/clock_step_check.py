@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import read_answered_ms
-from proxy.dialog.layout import FLAG_END_REQUESTED
-from proxy.dialog.record import is_record_well_formed
+from proxy.dialog.encoding.header import read_answered_ms
+from proxy.dialog.encoding.layout import FLAG_END_REQUESTED
+from proxy.dialog.encoding.record import is_record_well_formed
 from proxy.dialog.states import DialogState
+from proxy.dialog.timers.deadlines import next_dialog_timer_deadline
 from proxy.dialog.tracker import DialogTracker
 from proxy.shm.batch_scan import iter_batches
 from workers.runtime.child import ChildProcessContext

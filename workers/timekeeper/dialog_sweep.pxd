@@ -1,11 +1,11 @@
 cimport cython
 
-from proxy.dialog.call_detail cimport format_cdr
+from proxy.dialog.billing.call_detail cimport format_cdr
+from proxy.dialog.billing.ended_call cimport awaits_media_statistics
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.ended_call cimport awaits_media_statistics
-from proxy.dialog.removal cimport finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.store cimport DialogStore
-from proxy.dialog.sweep cimport DialogSweep
+from proxy.dialog.timers.removal cimport finalize_ended_dialogs, is_dialog_removable
+from proxy.dialog.timers.sweep cimport DialogSweep
 from proxy.shm.shards cimport CallIdToWorkerMap
 from proxy.sip.scanner cimport hash_call_id
 

@@ -15,14 +15,19 @@ from typing import Final
 
 import orjson
 
-from proxy.dialog.call_detail import format_cdr
+from proxy.dialog.billing.call_detail import format_cdr
+from proxy.dialog.billing.ended_call import add_gateway_durations, awaits_media_statistics
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import add_gateway_durations, awaits_media_statistics
-from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING, FLAG_HAS_BRIDGE_STATE
-from proxy.dialog.pending_byes import may_phone_reconnect
-from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
+from proxy.dialog.encoding.layout import (
+    BYE_PENDING_FLAGS,
+    FLAG_END_REQUESTED,
+    FLAG_GATEWAY_BYE_PENDING,
+    FLAG_HAS_BRIDGE_STATE,
+)
+from proxy.dialog.legs.pending_byes import may_phone_reconnect
 from proxy.dialog.states import DialogState
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.removal import finalize_ended_dialogs, is_dialog_removable
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from proxy.sip.scanner import hash_call_id

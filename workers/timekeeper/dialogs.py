@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.billing.clock_steps import SteadyClock
 from proxy.limits.counters import PROCESS_RESTARTS
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME

@@ -1,4 +1,4 @@
-from proxy.dialog.ended_call cimport encode_call_event
+from proxy.dialog.billing.ended_call cimport encode_call_event
 from proxy.shm.history_codec cimport add_answered_call_to_history, is_answered_call
 from proxy.shm.packed cimport get_u16
 

@@ -9,8 +9,8 @@ from typing import Final
 
 import cython
 
-from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_RECORDER_LEG
+from proxy.dialog.billing.ended_call import encode_call_event
+from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_RECORDER_LEG
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST

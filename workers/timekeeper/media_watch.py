@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.outage import Outage
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
 from proxy.features.media.move_state import BY_COMMAND, has_unfinished_remedy, load_move

@@ -6,12 +6,12 @@ from typing import Final
 
 import orjson
 
-from proxy.dialog.header import read_owner_node
-from proxy.dialog.outage import Outage
-from proxy.dialog.record import is_record_well_formed
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.encoding.header import read_owner_node
+from proxy.dialog.encoding.record import is_record_well_formed
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
-from proxy.dialog.sweep import STATUS_REQUEST_TIMEOUT
+from proxy.dialog.timers.sweep import STATUS_REQUEST_TIMEOUT
 from proxy.dialog.tracker import DialogTracker
 from proxy.shm.batch_scan import iter_batches
 from proxy.versions.hlc import version_timestamp_ms

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.call_detail import build_cdr, decode_utf8_for_json, ms_to_seconds
-from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.header import has_flag, read_answered_ms
-from proxy.dialog.layout import FLAG_RECORDER_LEG
-from proxy.dialog.record import is_record_well_formed
-from proxy.dialog.replica_merge import is_dialog_tombstone
+from proxy.dialog.billing.call_detail import build_cdr, decode_utf8_for_json, ms_to_seconds
+from proxy.dialog.billing.cdr_fields import CallDetailRecord
+from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.dialog.encoding.header import has_flag, read_answered_ms
+from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
+from proxy.dialog.encoding.record import is_record_well_formed
+from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED

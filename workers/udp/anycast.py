@@ -13,7 +13,7 @@ it ends an INVITE before a callee has responded, because they may have received 
 responses.
 
 A request with digest credentials goes to the node that issued the nonce, which tracks the nonce's
-use. Any node can handle the other in-dialog requests (proxy/dialog/replica_merge.py).
+use. Any node can handle the other in-dialog requests (proxy/dialog/replication/replica_merge.py).
 
 Any other request may be forwarded by several nodes. Its recipient sends all responses to the Via of
 the first copy that it received. A node that gets a duplicate response therefore passes it to the
@@ -27,11 +27,11 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import CALL_PICKUP_IPC_TYPE
 from proxy.core.request import ServerRequest
-from proxy.dialog.replication_wait import RecentlySeenMessages
+from proxy.dialog.feature_state.topology_hiding import move_user_part_to_parameters
+from proxy.dialog.replication.replication_wait import RecentlySeenMessages
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import move_user_part_to_parameters
 from proxy.errors import SipherdError
-from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
+from proxy.features.dialog_tracking.failover.unreplicated import UnreplicatedDialogFilter
 from proxy.features.stored_requests.request_store import make_stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding

@@ -13,7 +13,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import ANY_DIALOG_ID_FIELD
+from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
 from proxy.features.uac.leg import Legs

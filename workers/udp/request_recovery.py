@@ -9,13 +9,13 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import SIP_PORT
-from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAG_RECORDED
+from proxy.dialog.encoding.layout import FLAG_HAS_BRIDGE_STATE, FLAG_RECORDED
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.takeover import CallSetupFailover, resume_stored_request
-from proxy.features.dialog_tracking.takeover_scan import RowHandler, TakeoverScan
-from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
+from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover, resume_stored_request
+from proxy.features.dialog_tracking.failover.takeover_scan import RowHandler, TakeoverScan
+from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest, make_stored_request_key
 from proxy.features.uac.resumption import resume_answered_calls

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.rejection_sources import REJECTED_AT_SHUTDOWN
+from proxy.dialog.billing.rejection_sources import REJECTED_AT_SHUTDOWN
 from proxy.limits.counters import DROPPED_DURING_SHUTDOWN, REJECTED_DURING_SHUTDOWN
 
 if TYPE_CHECKING:

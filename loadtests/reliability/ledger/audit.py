@@ -15,7 +15,7 @@ from loadtests.reliability.ledger.cdr_audit import PING_INTERVAL_S, Cdr, Course,
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from loadtests.reliability.ledger.violations import Excuse, Kind, Violation, apply_excuses
-from proxy.dialog.duplicate_cdrs import select_best_cdrs
+from proxy.dialog.billing.duplicate_cdrs import select_best_cdrs
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.

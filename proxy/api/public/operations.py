@@ -17,8 +17,8 @@ from proxy.core.proxy_request import ProxyRequest, create_invite_on_behalf_of_us
 from proxy.core.relay_future import RelayFuture
 from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.core.user import User
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
-from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST
+from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
+from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, record_billing_account
 from proxy.features.b2bua.other_sites import join_remote_consultation

@@ -43,7 +43,7 @@ from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.relay_future import RelayFuture
-from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
+from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
 from proxy.features.auth.authentication import Authentication

@@ -17,8 +17,8 @@ from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.privacy import IDENTITY_HEADERS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import StrOrBytes
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.feature_state.topology_hiding import (
     FLAG_B2BUA,
     FLAG_KEEP_CONTACT_USER,
     FLAG_PARAMS_IN_CONTACT_USER,

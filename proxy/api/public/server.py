@@ -32,7 +32,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import PolicyRunner
-from proxy.dialog.rejection_sources import REJECTED_BY_RATE_LIMIT
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_RATE_LIMIT
 from proxy.features.dialog_tracking.profiles import require_call_tracker
 from proxy.features.lookups.http_lookup import (
     LOOKUPS_DISABLED,

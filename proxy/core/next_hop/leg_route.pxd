@@ -4,8 +4,8 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.next_hop.flows cimport party_address_after_reconnect
 from proxy.core.next_hop.locate cimport NextHop, copy_uri_with_default_transport, hop_address_if_ip_literal, next_hop
 from proxy.core.next_hop.moved_phones cimport find_moved_party
-from proxy.dialog.local_requests cimport in_dialog_destination_of
-from proxy.dialog.nat cimport host_of, is_private_address
+from proxy.dialog.legs.local_requests cimport in_dialog_destination_of
+from proxy.dialog.legs.nat cimport host_of, is_private_address
 from proxy.dialog.view cimport Party
 from proxy.sip.address cimport (
     Address, address_with_transport, parse_address, parse_hostport_with_uri_params, parse_ipv4_hostport,

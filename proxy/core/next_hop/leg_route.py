@@ -20,11 +20,11 @@ from proxy.core.next_hop.locate import (
     next_hop,
 )
 from proxy.core.next_hop.moved_phones import find_moved_party, read_location_record
-from proxy.dialog.layout import FLAG_SPIRALLED
-from proxy.dialog.local_requests import in_dialog_destination_of
-from proxy.dialog.nat import host_of, is_private_address, without_flow
-from proxy.dialog.reachability import read_address_time_ms
-from proxy.dialog.trunk import Trunk, find_trunk
+from proxy.dialog.encoding.layout import FLAG_SPIRALLED
+from proxy.dialog.feature_state.trunk import Trunk, find_trunk
+from proxy.dialog.legs.local_requests import in_dialog_destination_of
+from proxy.dialog.legs.nat import host_of, is_private_address, without_flow
+from proxy.dialog.legs.reachability import read_address_time_ms
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS

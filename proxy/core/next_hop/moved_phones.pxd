@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.context cimport WorkerContext
-from proxy.dialog.account cimport extract_user_at_host
+from proxy.dialog.billing.account cimport extract_user_at_host
 from proxy.dialog.view cimport Party
 from proxy.registrar.binding cimport Binding
 from proxy.registrar.devices cimport arrival_time_ms, contact_hostport, device_address, find_device

@@ -8,8 +8,8 @@ from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
-from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.reachability import read_address_time_ms
+from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.legs.reachability import read_address_time_ms
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.registrar.binding import Binding
@@ -21,10 +21,10 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
 
 if cython.compiled:
-    from cython.cimports.proxy.dialog.party_location import read_nat_address, read_user_uri  # type: ignore[import-untyped]
+    from cython.cimports.proxy.dialog.legs.party_location import read_nat_address, read_user_uri  # type: ignore[import-untyped]
     from cython.cimports.proxy.sip.grammar import contains_text  # type: ignore[import-untyped]
 else:
-    from proxy.dialog.party_location import read_nat_address, read_user_uri
+    from proxy.dialog.legs.party_location import read_nat_address, read_user_uri
     from proxy.sip.grammar import contains_text
 
 

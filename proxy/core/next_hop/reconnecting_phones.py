@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.moved_phones import parse_device_address, read_location_record
-from proxy.dialog.layout import FLAG_CDR_WRITTEN
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITTEN
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.view import DialogView
 from proxy.errors import BadMessage
 from proxy.limits.counters import HELD_MESSAGES_DROPPED

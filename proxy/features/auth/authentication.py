@@ -17,7 +17,11 @@ from proxy.core.hooks import Feature
 from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.rejection_sources import REJECTED_AS_WRONG_USER, REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
+from proxy.dialog.billing.rejection_sources import (
+    REJECTED_AS_WRONG_USER,
+    REJECTED_BY_AUTHENTICATION,
+    REJECTED_DATABASE_FAILURE,
+)
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed, remove_number_from_anonymous_from
 from proxy.features.auth.caller_numbers import CallerNumbers, claims_further_number, move_to_dialled_domain

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
-from proxy.dialog.account import extract_user_at_host
+from proxy.dialog.billing.account import extract_user_at_host
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import nonce_serial
 from proxy.limits import causes

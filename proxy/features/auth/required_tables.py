@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.request import ServerRequest
-from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
+from proxy.dialog.billing.rejection_sources import REJECTED_DATABASE_FAILURE
 
 
 class DatabaseReadinessGate(Feature):

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import CALLER_ACCOUNT_FIELD
+from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.features.auth.authentication import Authentication, authorize
 from proxy.features.auth.known_transferor import find_known_transferor
 from proxy.features.auth.subscriber import is_suspended

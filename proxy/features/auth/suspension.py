@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.errors import BadMessage
 from proxy.limits import causes
 from proxy.sip.headers import contact_uri

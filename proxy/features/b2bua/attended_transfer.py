@@ -12,17 +12,17 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import (
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_REQUESTING_SDP_OFFER,
     CallPartyReference,
     TransferRequest,
     TransferState,
 )
-from proxy.dialog.bridged import store_transfer_state
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.pending_byes import mark_byes_pending
-from proxy.dialog.route_set import remote_target
+from proxy.dialog.feature_state.bridged import store_transfer_state
+from proxy.dialog.legs.pending_byes import mark_byes_pending
+from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.view import Party
 from proxy.features.b2bua.bridged_calls import BridgedCalls

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES, reason_phrase
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import CallPartyReference, TransferState
-from proxy.dialog.bridged import find_other_dialog_of_bridge, store_transfer_state
-from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge, store_transfer_state
 from proxy.dialog.states import EndReason
+from proxy.dialog.timers.deadlines import next_dialog_timer_deadline
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.features.b2bua.local_leg import CallParkingUas

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.branch import Branch
 from proxy.core.branch_states import PROCEEDING
-from proxy.dialog.bridge import ParkingState
-from proxy.dialog.optional_fields import ANSWERED_BY_FIELD
+from proxy.dialog.encoding.optional_fields import ANSWERED_BY_FIELD
+from proxy.dialog.feature_state.bridge import ParkingState
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.parking import answer_retrieving_call

@@ -13,7 +13,9 @@ from typing import Final
 from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.bridge import (
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
+from proxy.dialog.feature_state.bridge import (
     SDP_RENEGOTIATION_STEPS,
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,
@@ -28,19 +30,17 @@ from proxy.dialog.bridge import (
     TransfereeState,
     TransferState,
 )
-from proxy.dialog.cseq_shift import cseq_before_forwarding, is_unrecorded_request
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_RECORDER_LEG
-from proxy.dialog.local_requests import build_from_and_to_headers
-from proxy.dialog.pending_byes import mark_byes_pending
+from proxy.dialog.feature_state.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
+from proxy.dialog.legs.cseq_shift import cseq_before_forwarding, is_unrecorded_request
+from proxy.dialog.legs.local_requests import build_from_and_to_headers
+from proxy.dialog.legs.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.timer_negotiation import (
+from proxy.dialog.timers.timer_negotiation import (
     encode_agreed_timer,
     leave_refreshes_to_parties,
     store_agreed_timer,
     store_sent_sdp,
 )
-from proxy.dialog.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
 from proxy.dialog.view import Party
@@ -54,9 +54,9 @@ from proxy.features.b2bua.suspend import suspend_transfer
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
 from proxy.features.b2bua.update_fallback import retry_update_as_reinvite
+from proxy.features.dialog_tracking.call_setup.identity import header_line
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.cseq import translate_in_dialog_request_cseq
-from proxy.features.dialog_tracking.identity import header_line
+from proxy.features.dialog_tracking.in_dialog.cseq import translate_in_dialog_request_cseq
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bridged_media import copy_message_with_header_values, find_transferable_legs
 from proxy.features.media.hooks import install_media_anchoring

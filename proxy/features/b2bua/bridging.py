@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from proxy.dialog.bridge import STEP_CALLS_BRIDGED, Bridge, CallPartyReference, TransferState
-from proxy.dialog.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
-from proxy.dialog.cseq_shift import continue_cseq_after_transfer, last_sent_cseq
-from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.feature_state.bridge import STEP_CALLS_BRIDGED, Bridge, CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
+from proxy.dialog.legs.cseq_shift import continue_cseq_after_transfer, last_sent_cseq
+from proxy.dialog.timers.deadlines import next_dialog_timer_deadline
 from proxy.dialog.view import Party
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, apply_transfer_event

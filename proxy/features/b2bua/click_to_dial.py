@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
-from proxy.dialog.bridge import CallPartyReference, TransferState
-from proxy.dialog.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import confirm_leg, mark_party_as_having_left, store_transfer_state
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.initial_offer import offer_for_first_party
 from proxy.features.b2bua.refer_handler import AcceptedTransfer

@@ -7,12 +7,12 @@ outside caller, or reject a number that does not belong to the trunk.
 from __future__ import annotations
 
 from proxy.core.forwarding import ANONYMOUS_FROM
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
-from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
+from proxy.features.dialog_tracking.call_setup.identity import has_privacy_header, stored_caller_id_headers
 
 
 def connected_line_header(tracker: DialogTracker, party: CallPartyReference, display: bytes = b"") -> bytes:

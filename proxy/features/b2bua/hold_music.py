@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferRequest, TransferState
+from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferRequest, TransferState
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import is_hold_offer
 from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer

@@ -8,8 +8,8 @@ that for each branch, as for any other caller.
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session, store_media_session
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.media.session import MediaSession

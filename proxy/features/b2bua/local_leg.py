@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.request import ServerRequest
-from proxy.dialog.bridge import CallPartyReference, ParkingState
-from proxy.dialog.bridged import recompute_bridge_flag
-from proxy.dialog.deadlines import is_parked_call_unacked
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
-from proxy.dialog.local_requests import B2BUA_ALLOW_LINE
+from proxy.dialog.feature_state.bridge import CallPartyReference, ParkingState
+from proxy.dialog.feature_state.bridged import recompute_bridge_flag
+from proxy.dialog.legs.local_requests import B2BUA_ALLOW_LINE
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
-from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
-from proxy.dialog.timer_negotiation import store_sent_sdp
+from proxy.dialog.timers.deadlines import is_parked_call_unacked
+from proxy.dialog.timers.intervals import TRANSFER_RECHECK_INTERVAL_S
+from proxy.dialog.timers.timer_negotiation import store_sent_sdp
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored
 from proxy.features.media.commands import dialog_caller_tag

@@ -16,9 +16,9 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferRequest, TransferState
-from proxy.dialog.bridged import find_transferee
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferRequest, TransferState
+from proxy.dialog.feature_state.bridged import find_transferee
 from proxy.features.b2bua.attended_transfer import is_hold_offer
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.media.bridged_media import has_media_relay, move_link, sdp_after_relay

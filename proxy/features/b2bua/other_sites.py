@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.route_set import remote_target
+from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.attended_transfer import (
     cancel_ringing_consultation_call,

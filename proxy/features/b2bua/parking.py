@@ -14,22 +14,27 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, cast
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
-from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, ParkingState, TransferState
-from proxy.dialog.bridged import is_being_transferred, store_transfer_state
-from proxy.dialog.deadlines import confirm_dialog_without_ack
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.feature_state.bridge import (
+    STEP_AWAITING_TARGET_OFFER,
+    CallPartyReference,
+    ParkingState,
+    TransferState,
+)
+from proxy.dialog.feature_state.bridged import is_being_transferred, store_transfer_state
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
-from proxy.dialog.record import dialog_key
-from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timers.deadlines import confirm_dialog_without_ack
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
+from proxy.features.dialog_tracking.call_setup.identity import store_caller_id_headers
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.identity import store_caller_id_headers
 from proxy.features.home_nodes.operations import (
     RETRIEVE,
     find_home_of_replica,

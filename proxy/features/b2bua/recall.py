@@ -10,7 +10,7 @@ from typing import Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.bridge import TransferState
+from proxy.dialog.feature_state.bridge import TransferState
 from proxy.features.b2bua.refer import (
     build_aor_uri,
     decode_billed_user,

@@ -8,14 +8,14 @@ from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.user import User
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.local_requests import B2BUA_ALLOW_LINE
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.legs.local_requests import B2BUA_ALLOW_LINE
 from proxy.errors import BadMessage
 from proxy.features.b2bua.refer_to_headers import split_uri_headers
 from proxy.features.caller_id.evidence import bracket_ipv6_host, user_uri
-from proxy.features.dialog_tracking.identity import header_line
+from proxy.features.dialog_tracking.call_setup.identity import header_line
 from proxy.features.redirect.call_forwarding import diversion_value
 from proxy.features.topology_hiding.call_ids import new_call_id_with_same_worker_hash
 from proxy.registrar.domains import Domains

@@ -16,8 +16,10 @@ from proxy.core.context import WorkerContext
 from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.bridge import (
+from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.feature_state.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
     STEP_CALLS_BRIDGED,
@@ -27,11 +29,14 @@ from proxy.dialog.bridge import (
     TransferRequest,
     TransferState,
 )
-from proxy.dialog.bridged import find_transferee
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key
+from proxy.dialog.feature_state.bridged import find_transferee
+from proxy.dialog.feature_state.topology_hiding import (
+    FLAG_B2BUA,
+    FLAG_KEEP_CONTACT_USER,
+    TopologyHidingState,
+    read_hiding_state,
+)
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import FLAG_B2BUA, FLAG_KEEP_CONTACT_USER, TopologyHidingState, read_hiding_state
 from proxy.dialog.view import Party
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
@@ -63,9 +68,9 @@ from proxy.features.b2bua.refer_to_headers import allowed_header_patterns, selec
 from proxy.features.b2bua.stored_transfer import TransferStep
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
 from proxy.features.caller_id.evidence import verified_party_uri
+from proxy.features.dialog_tracking.call_setup.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.gateway_legs import poses_as_gateway
-from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
+from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
 from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.media.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.toll_fraud.parties import local_aor, verified_aor

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
-from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, TransferState
-from proxy.dialog.bridged import find_transferee
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, TransferState
+from proxy.dialog.feature_state.bridged import find_transferee
 from proxy.dialog.view import Party
 from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridges import BridgeManager

@@ -16,7 +16,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final
 
-from proxy.dialog.bridge import (
+from proxy.dialog.feature_state.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import CallPartyReference, TransferRequest, TransferState
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import CallPartyReference, TransferRequest, TransferState
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
 from proxy.features.toll_fraud.parties import find_binding_of
 from proxy.features.uac.change import Change, Outcome, Result, StoredStep

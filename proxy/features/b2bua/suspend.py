@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.bridged import find_transferee
+from proxy.dialog.feature_state.bridged import find_transferee
 from proxy.features.b2bua.transfer import Transfer
 from proxy.sip.message import parse
 

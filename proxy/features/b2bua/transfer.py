@@ -19,7 +19,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from proxy.dialog.bridge import (
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
+from proxy.dialog.feature_state.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
@@ -32,10 +34,8 @@ from proxy.dialog.bridge import (
     TransferRequest,
     TransferState,
 )
-from proxy.dialog.bridged import find_transferee, mark_party_as_having_left
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
-from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
+from proxy.dialog.feature_state.bridged import find_transferee, mark_party_as_having_left
+from proxy.dialog.legs.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
     ask_transfer_target_for_sdp_offer,
@@ -65,7 +65,7 @@ from proxy.features.b2bua.transferor import (
     bye_end_reason,
     mark_leg_ended,
 )
-from proxy.features.dialog_tracking.setup_state import remove_pending_invite_state
+from proxy.features.dialog_tracking.failover.setup_state import remove_pending_invite_state
 from proxy.features.media.music_on_hold import stop_music
 from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.dialog_client import OneShotCallback

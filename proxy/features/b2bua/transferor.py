@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, STEP_CALLING_TARGET, CallPartyReference, TransferState
-from proxy.dialog.bridged import find_transferee
-from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.local_requests import HeadersAndBody
-from proxy.dialog.pending_byes import pending_bye_flag
+from proxy.dialog.feature_state.bridge import (
+    STEP_AWAITING_TARGET_OFFER,
+    STEP_CALLING_TARGET,
+    CallPartyReference,
+    TransferState,
+)
+from proxy.dialog.feature_state.bridged import find_transferee
+from proxy.dialog.legs.cseq_shift import allocate_cseq
+from proxy.dialog.legs.local_requests import HeadersAndBody
+from proxy.dialog.legs.pending_byes import pending_bye_flag
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.timer_negotiation import store_session_timers
+from proxy.dialog.timers.timer_negotiation import store_session_timers
 from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
 from proxy.features.b2bua.stored_transfer import PersistentTransfer
 from proxy.features.media.anchoring import MediaAnchor

@@ -7,7 +7,7 @@ from functools import partial
 from proxy.core.client_request import STATUS_TIMEOUT, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import LegRoute
-from proxy.dialog.trunk import Trunk
+from proxy.dialog.feature_state.trunk import Trunk
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFY_REQUESTS_SENT
 from proxy.shm.named_values import decode_pairs

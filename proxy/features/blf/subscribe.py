@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.proxy_request import is_same_tenant
-from proxy.dialog.nat import caller_nat_address
-from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
-from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
-from proxy.dialog.trunk import Trunk
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
+from proxy.dialog.feature_state.trunk import Trunk
+from proxy.dialog.legs.nat import caller_nat_address
+from proxy.dialog.legs.route_set import extract_route_set_to_caller, remote_target
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND

@@ -4,18 +4,18 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.record cimport dialog_key
+from proxy.dialog.encoding.record cimport dialog_key
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.dialog.validation cimport remote_target_and_route_set
-from proxy.features.dialog_tracking.bye_tracker cimport ByeTracker
-from proxy.features.dialog_tracking.creation cimport DialogCreator
-from proxy.features.dialog_tracking.cseq cimport (
+from proxy.features.dialog_tracking.call_setup.creation cimport DialogCreator
+from proxy.features.dialog_tracking.call_setup.fork_tracker cimport ForkTracker
+from proxy.features.dialog_tracking.failover.failover_hooks cimport FailoverHooks
+from proxy.features.dialog_tracking.in_dialog.bye_tracker cimport ByeTracker
+from proxy.features.dialog_tracking.in_dialog.cseq cimport (
     restore_refer_event_id, translate_in_dialog_request_cseq, restore_response_cseq,
 )
-from proxy.features.dialog_tracking.failover_hooks cimport FailoverHooks
-from proxy.features.dialog_tracking.fork_tracker cimport ForkTracker
-from proxy.features.dialog_tracking.gateway_legs cimport exhausts_cseq, identify_sender, route_by_record
+from proxy.features.dialog_tracking.in_dialog.gateway_legs cimport exhausts_cseq, identify_sender, route_by_record
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 

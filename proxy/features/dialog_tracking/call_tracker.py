@@ -13,52 +13,52 @@ from proxy.core.context import WorkerContext
 from proxy.core.cseq import copy_response_with_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver
-from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
-from proxy.dialog.optional_fields import CALLEE_REASON_FIELD, CALLER_REASON_FIELD
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.encoding.optional_fields import CALLEE_REASON_FIELD, CALLER_REASON_FIELD
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timers.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, remote_target_and_route_set, validate_in_dialog_request
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.bye_tracker import ByeTracker
+from proxy.features.dialog_tracking.call_setup.creation import DialogCreator
+from proxy.features.dialog_tracking.call_setup.fork_tracker import ForkTracker, put_exchanged_sdp
+from proxy.features.dialog_tracking.call_setup.stateless_responses import track_stateless_response
 from proxy.features.dialog_tracking.collaborators import BridgedCallHandler, OwnRequestSender
-from proxy.features.dialog_tracking.creation import DialogCreator
-from proxy.features.dialog_tracking.cseq import (
+from proxy.features.dialog_tracking.failover.failover_hooks import FailoverHooks
+from proxy.features.dialog_tracking.failover.setup_state import (
+    find_stored_branch,
+)
+from proxy.features.dialog_tracking.failover.unreplicated import (
+    apply_cseq_offset_stored_in_route,
+    may_peer_have_seen_answer,
+    on_request_without_2xx,
+    recover_unreplicated_dialog,
+)
+from proxy.features.dialog_tracking.in_dialog.bye_tracker import ByeTracker
+from proxy.features.dialog_tracking.in_dialog.cseq import (
     raise_bye_cseq,
     restore_refer_event_id,
     restore_response_cseq,
     translate_in_dialog_request_cseq,
 )
-from proxy.features.dialog_tracking.failover_hooks import FailoverHooks
-from proxy.features.dialog_tracking.fork_tracker import ForkTracker, put_exchanged_sdp
-from proxy.features.dialog_tracking.gateway_byes import (
+from proxy.features.dialog_tracking.in_dialog.gateway_byes import (
     confirm_end,
     is_hang_up,
     require_own_byes,
 )
-from proxy.features.dialog_tracking.gateway_legs import (
+from proxy.features.dialog_tracking.in_dialog.gateway_legs import (
     exhausts_cseq,
     identify_sender,
     leaves_gateway_unacknowledged,
     poses_as_gateway,
     route_by_record,
 )
-from proxy.features.dialog_tracking.leg_guard import LegGuard
-from proxy.features.dialog_tracking.overtaken_requests import OvertakenRequests
-from proxy.features.dialog_tracking.setup_state import (
-    find_stored_branch,
-)
-from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
-from proxy.features.dialog_tracking.target_refresh import check_sender
-from proxy.features.dialog_tracking.unreplicated import (
-    apply_cseq_offset_stored_in_route,
-    may_peer_have_seen_answer,
-    on_request_without_2xx,
-    recover_unreplicated_dialog,
-)
+from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
+from proxy.features.dialog_tracking.in_dialog.overtaken_requests import OvertakenRequests
+from proxy.features.dialog_tracking.in_dialog.target_refresh import check_sender
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from proxy.core.forwarding import ForwardingState
     from proxy.core.proxy_request import ProxyRequest
     from proxy.core.request import ServerRequest
-    from proxy.dialog.bridge import TransferState
     from proxy.dialog.dialog import Dialog
+    from proxy.dialog.feature_state.bridge import TransferState
     from proxy.dialog.states import EndReason
     from proxy.sip.address import Address
     from proxy.sip.message import Message

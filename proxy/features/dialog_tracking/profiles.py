@@ -5,11 +5,11 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import StrOrBytes
-from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.rules import parse_dialog_flag_letters
-from proxy.features.dialog_tracking.admission import admit_untracked_call
+from proxy.features.dialog_tracking.call_setup.admission import admit_untracked_call
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
+from proxy.features.dialog_tracking.failover.limit_recheck import SplitBrainCallProber
 from proxy.sip.grammar import as_bytes, ensure_str
 
 

@@ -20,7 +20,7 @@ from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
-from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
+from proxy.dialog.billing.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import follows_registrations, has_user_affinity, sender_username
 from proxy.features.gateways.backend_auth import on_backend_failure
 from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel

@@ -14,7 +14,7 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
 from proxy.core.request import ServerRequest
-from proxy.dialog.trunk import Trunk
+from proxy.dialog.feature_state.trunk import Trunk
 from proxy.features.gateways.affinity import GatewayAuthChallengeTracker
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.related_calls import note_hold_state

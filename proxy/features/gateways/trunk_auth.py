@@ -18,7 +18,7 @@ from proxy.core.fork import Fork, ForkResultHandler
 from proxy.core.forwarding import ForwardingState
 from proxy.core.policy_errors import should_log_nth_error
 from proxy.core.targets import target_for_request_uri
-from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.gateways.gateway import Gateway

@@ -27,8 +27,8 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.request import ServerRequest
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST
-from proxy.dialog.remote_phones import RemotePhone
+from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
+from proxy.dialog.legs.remote_phones import RemotePhone
 from proxy.limits import causes
 from proxy.registrar.lookup import Target, lookup, target_for
 from proxy.registrar.second_flow import find_second_flow

@@ -8,7 +8,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import TopologyHidingState
+from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.optional_fields import EMERGENCY_FIELD
-from proxy.features.dialog_tracking.admission import is_emergency_call
+from proxy.dialog.encoding.optional_fields import EMERGENCY_FIELD
+from proxy.features.dialog_tracking.call_setup.admission import is_emergency_call
 from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.profiles import MEDIA_PROFILES

@@ -8,8 +8,8 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY
-from proxy.dialog.optional_fields import MEDIA_SESSION_FIELD, MEDIA_STATS_FIELD
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY
+from proxy.dialog.encoding.optional_fields import MEDIA_SESSION_FIELD, MEDIA_STATS_FIELD
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
 from proxy.features.media.move_state import (
     count_move_result,

@@ -16,15 +16,15 @@ from functools import partial
 from typing import Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import (
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import (
     STEP_REINVITING_TARGET,
     STEP_REINVITING_TRANSFEREE,
     STEP_REQUESTING_SDP_OFFER,
     STEP_TRANSFER_FAILED,
     CallPartyReference,
 )
-from proxy.dialog.bridged import find_other_dialog_of_bridge, find_transferee
-from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge, find_transferee
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import (

@@ -8,7 +8,7 @@ from typing import Any
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
-from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
 from proxy.errors import RequestRejected
 from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor

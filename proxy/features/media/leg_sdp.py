@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import is_media_anchored, load_media_session

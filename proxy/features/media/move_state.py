@@ -11,11 +11,11 @@ from typing import ClassVar, Final
 
 import orjson
 
-from proxy.dialog.bridge import SerializableDialogData
-from proxy.dialog.cseq_shift import translate_cseq_for_forwarding
-from proxy.dialog.decoded import decode_numbers
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import EARLY_MOVE_FIELD, UNFINISHED_REMEDY_FIELD
+from proxy.dialog.encoding.decoded import decode_numbers
+from proxy.dialog.encoding.optional_fields import EARLY_MOVE_FIELD, UNFINISHED_REMEDY_FIELD
+from proxy.dialog.feature_state.bridge import SerializableDialogData
+from proxy.dialog.legs.cseq_shift import translate_cseq_for_forwarding
 from proxy.dialog.view import DialogView, Party
 from proxy.features.media.quality import CallQualityStatsDict, decode_quality_stats
 from proxy.features.media.relay_location import put_media_node

@@ -10,7 +10,7 @@ import re
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import NAT_MAPPINGS_FIELD
+from proxy.dialog.encoding.optional_fields import NAT_MAPPINGS_FIELD
 from proxy.features.media.rtp_activity import SessionActivity
 from proxy.limits.bounds import MAX_PARTIES_WITH_STORED_SDP
 from proxy.sip.sdp import parse_sdp

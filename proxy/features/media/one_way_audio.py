@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import ROUTED_TWICE_FIELD
+from proxy.dialog.encoding.optional_fields import ROUTED_TWICE_FIELD
 from proxy.dialog.view import DialogView
 from proxy.features.media.quality import MIN_AUDIO_GAP_S, CallQualityStatsDict, decode_quality_stats, find_relay_parties
 from proxy.features.media.relays import NgResponse

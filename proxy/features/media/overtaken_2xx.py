@@ -10,7 +10,7 @@ from typing import Final
 from zlib import crc32
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import SDP_EXCHANGES_FIELD
+from proxy.dialog.encoding.optional_fields import SDP_EXCHANGES_FIELD
 from proxy.features.media.sdp_origin import is_earlier_version
 from proxy.features.media.session import MediaSession
 from proxy.sip.message import Message

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.blf.subscribe import event_package, requested_expires
 from proxy.features.media.quality import CallQualityStatsDict, merge_quality_stats

@@ -15,9 +15,9 @@ import re
 from hashlib import blake2b
 from typing import Final
 
-from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import SDP_ORIGINS_FIELD
+from proxy.dialog.encoding.optional_fields import SDP_ORIGINS_FIELD
+from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_RECORDED, LEG_FLAG_2XX_MISSED
-from proxy.dialog.optional_fields import EARLY_MOVE_FIELD, MEDIA_NODE_FIELD, MEDIA_SESSION_FIELD
+from proxy.dialog.encoding.layout import FLAG_RECORDED, LEG_FLAG_2XX_MISSED
+from proxy.dialog.encoding.optional_fields import EARLY_MOVE_FIELD, MEDIA_NODE_FIELD, MEDIA_SESSION_FIELD
 from proxy.dialog.states import DialogState
 from proxy.features.media.anchoring import (
     MediaAnchor,

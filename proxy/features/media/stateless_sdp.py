@@ -9,9 +9,9 @@ from functools import partial
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.unreplicated import has_sdp_of_anchored_call
+from proxy.features.dialog_tracking.failover.unreplicated import has_sdp_of_anchored_call
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
 from proxy.features.media.receiving_leg import CallLegs, produce_sdp
 from proxy.sip.address import Address

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party

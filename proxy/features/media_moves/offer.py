@@ -9,7 +9,7 @@ from typing import Final
 from proxy.core.async_operations import AsyncOperation
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
-from proxy.features.dialog_tracking.fork_tracker import put_exchanged_sdp
+from proxy.features.dialog_tracking.call_setup.fork_tracker import put_exchanged_sdp
 from proxy.features.media.bridged_media import find_transferable_legs, party_address
 from proxy.features.media.move_state import MoveState
 from proxy.features.media.receiving_leg import ReceivingLeg, RelayHop, produce_sdp

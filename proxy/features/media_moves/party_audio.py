@@ -6,7 +6,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from proxy.dialog.nat import is_private_address
+from proxy.dialog.legs.nat import is_private_address
 from proxy.dialog.view import Party
 from proxy.features.media.nat_mapping import load_nat_mapping
 from proxy.features.media.one_way_audio import announces_silence_suppression

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import UNFINISHED_REMEDY_FIELD
+from proxy.dialog.encoding.optional_fields import UNFINISHED_REMEDY_FIELD
 from proxy.dialog.view import Party
 from proxy.features.media.move_state import BY_COMMAND, MoveState, has_unfinished_remedy
 from proxy.features.media_moves.conversation import Conversation

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.nat import host_of
+from proxy.dialog.legs.nat import host_of
 from proxy.features.media_moves.conversation import Conversation
 
 _COMMANDED_MOVES_PER_S: Final = 50  # these calls still have audio, and any queue between their re-INVITEs interrupts it

@@ -22,11 +22,11 @@ from proxy.core.proxy_request import is_same_tenant
 from proxy.core.request import ServerRequest
 from proxy.core.targets import make_target_behind_nat
 from proxy.core.user import User
-from proxy.dialog.header import read_state
-from proxy.dialog.nat import caller_nat_address
-from proxy.dialog.route_set import remote_target
+from proxy.dialog.encoding.header import read_state
+from proxy.dialog.feature_state.topology_hiding import read_hiding_state
+from proxy.dialog.legs.nat import caller_nat_address
+from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import read_hiding_state
 from proxy.dialog.view import DialogView
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.dialog_tracking.call_tracker import CallTracker

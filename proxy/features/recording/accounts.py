@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording
+from proxy.dialog.feature_state.recording import RecordingPhase, RecordingState, load_recording
 from proxy.features.recording.audio_check import Verdict
 from proxy.features.recording.recorded_call import update_recording
 from proxy.features.uac.leg import Legs

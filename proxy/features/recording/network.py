@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from proxy.dialog.nat import is_private_address
+from proxy.dialog.legs.nat import is_private_address
 
 
 @lru_cache(maxsize=256)  # each step asks about the same few relays and recorders

@@ -8,12 +8,18 @@ from typing import Any, Final, NamedTuple
 
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.proxy_request import ProxyRequest
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_POLICY
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording, put_recording, summarize_recording
-from proxy.dialog.rejection_sources import REJECTED_BY_POLICY
+from proxy.dialog.feature_state.recording import (
+    RecordingPhase,
+    RecordingState,
+    load_recording,
+    put_recording,
+    summarize_recording,
+)
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CannotRecord
-from proxy.features.dialog_tracking.admission import is_emergency_call
+from proxy.features.dialog_tracking.call_setup.admission import is_emergency_call
 from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.gateways.failover import Gateways, has_free_channel
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session

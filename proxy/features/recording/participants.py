@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.core.privacy import is_anonymous_uri
-from proxy.dialog.recording import RecordingState, load_recording
+from proxy.dialog.feature_state.recording import RecordingState, load_recording
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
+from proxy.features.dialog_tracking.call_setup.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.recording.metadata import Participant
 from proxy.sip.headers import parse_name_addr, unquote
 from proxy.sip.uri import parse_uri

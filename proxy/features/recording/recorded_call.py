@@ -8,10 +8,10 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
-from proxy.dialog.bridge import STEP_REQUESTING_SDP_OFFER
-from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.recording import RecordingState, load_recording, put_recording
+from proxy.dialog.feature_state.bridge import STEP_REQUESTING_SDP_OFFER
+from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
+from proxy.dialog.feature_state.recording import RecordingState, load_recording, put_recording
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import load_media_session

@@ -9,11 +9,11 @@ from typing import Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
-from proxy.dialog.bridge import CallPartyReference, SerializableDialogData
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_RECORDER_LEG
-from proxy.dialog.optional_fields import RECORDER_FIELD
-from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording
+from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
+from proxy.dialog.encoding.optional_fields import RECORDER_FIELD
+from proxy.dialog.feature_state.bridge import CallPartyReference, SerializableDialogData
+from proxy.dialog.feature_state.recording import RecordingPhase, RecordingState, load_recording
 from proxy.dialog.states import EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party

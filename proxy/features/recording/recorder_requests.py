@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.view import Party
-from proxy.features.dialog_tracking.gateway_legs import is_party_at
+from proxy.features.dialog_tracking.in_dialog.gateway_legs import is_party_at
 from proxy.features.recording import sdp
 from proxy.features.recording.recorder import FEATURE_TAG, RecorderSession
 from proxy.features.uac.change import LegState

@@ -9,7 +9,7 @@ from proxy.constants import TCP, UDP
 from proxy.core.branch_states import CALLING
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.recording import RecordingState
+from proxy.dialog.feature_state.recording import RecordingState
 from proxy.features.gateways.failover import Gateways, relay_to
 from proxy.features.gateways.gateway_sets import FailoverTimeouts
 from proxy.features.uac.dialog_client import OneShotCallback

@@ -12,8 +12,8 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.job_priority import Priority
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_RECORDED, FLAG_RECORDER_LEG
-from proxy.dialog.recording import load_recording
+from proxy.dialog.encoding.layout import FLAG_RECORDED, FLAG_RECORDER_LEG
+from proxy.dialog.feature_state.recording import load_recording
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.call_jobs import JobRunner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.recording import RecordingPhase, RecordingState, load_recording, put_recording
+from proxy.dialog.feature_state.recording import RecordingPhase, RecordingState, load_recording, put_recording
 from proxy.dialog.states import EndReason
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.relays import NgResponse

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.dialog.recording import RecordingState
+from proxy.dialog.feature_state.recording import RecordingState
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.quality import SUBSCRIPTION_TAG_PREFIX
 from proxy.features.media.relays import MediaRelayClient, NgResponse, is_unknown_session

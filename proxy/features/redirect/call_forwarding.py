@@ -9,7 +9,7 @@ from proxy.core.branch import Branch
 from proxy.core.fork import Fork
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.optional_fields import FORWARDED_BY_FIELD
+from proxy.dialog.encoding.optional_fields import FORWARDED_BY_FIELD
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchored_fork import SdpRewritingFork

@@ -16,7 +16,7 @@ from typing import Protocol
 from proxy.constants import reason_phrase
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
-from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
+from proxy.dialog.billing.rejection_sources import REJECTED_DATABASE_FAILURE
 from proxy.limits.counters import DATABASE_WAIT_QUEUE_OVERFLOWS, DATABASE_WAIT_TIMEOUTS, RESPONSES_DELAYED_FOR_DATABASE
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.record import binding_count

@@ -14,7 +14,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
+from proxy.dialog.billing.rejection_sources import REJECTED_DATABASE_FAILURE
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient, StorageRequestSender, find_local_aor
 from proxy.registrar.lookup import Target
 from proxy.registrar.rows import split_aor

@@ -16,7 +16,7 @@ from proxy.constants import reason_phrase
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
-from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_DATABASE_FAILURE
+from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import DATABASE_WAIT_TIMEOUTS
 from proxy.registrar.commit import commit_location_record

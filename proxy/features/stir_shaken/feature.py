@@ -10,7 +10,7 @@ from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
 from proxy.core.request import ServerRequest
-from proxy.dialog.optional_fields import ATTEST_FIELD, ORIGID_FIELD, VERSTAT_FIELD
+from proxy.dialog.encoding.optional_fields import ATTEST_FIELD, ORIGID_FIELD, VERSTAT_FIELD
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService

@@ -21,7 +21,7 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.errors import ShmError
-from proxy.features.dialog_tracking.setup_state import has_pending_invite_state
+from proxy.features.dialog_tracking.failover.setup_state import has_pending_invite_state
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings

@@ -22,11 +22,11 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.core.signing.flow_token import sign_callee_contact
+from proxy.dialog.billing.rejection_sources import REJECTED_FORBIDDEN_TARGET
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import (
+from proxy.dialog.encoding.layout import (
     FLAG_CALLER_TLS_VERIFIED,
 )
-from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_TARGET
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups

@@ -12,7 +12,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.request import ServerRequest
-from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication
+from proxy.dialog.replication.replication_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
     build_route_params_for_trusted_parties,
     is_destination_allowed,

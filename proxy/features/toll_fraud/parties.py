@@ -7,7 +7,7 @@ authenticated, and the callee is the owner of the binding that answered.
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
+from proxy.dialog.encoding.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication

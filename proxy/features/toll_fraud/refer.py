@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_REFER
+from proxy.dialog.billing.rejection_sources import REJECTED_FORBIDDEN_REFER
 from proxy.dialog.view import Party
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.account import extract_user_at_host
+from proxy.dialog.billing.account import extract_user_at_host
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 
 

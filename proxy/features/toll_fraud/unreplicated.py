@@ -11,7 +11,7 @@ from __future__ import annotations
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.targets import target_for_request_uri
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_pstn_number_at_trusted_host

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
+from proxy.dialog.feature_state.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.features.topology_hiding.call_ids cimport internal_call_id, external_call_id
 from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_token
 from proxy.features.topology_hiding.external_headers cimport rewrite_message

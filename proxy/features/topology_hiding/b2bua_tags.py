@@ -17,7 +17,7 @@ import cython
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,

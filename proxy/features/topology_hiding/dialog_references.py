@@ -16,8 +16,8 @@ from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     TopologyHidingState,
     move_user_part_to_parameters,

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.topology_hiding cimport TopologyHidingState, build_topology_hiding_contact
+from proxy.dialog.feature_state.topology_hiding cimport TopologyHidingState, build_topology_hiding_contact
 from proxy.core.signing.encryption cimport encrypt_token
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.bytes_builder cimport BytesBuilder

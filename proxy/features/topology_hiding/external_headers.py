@@ -6,7 +6,11 @@ import re
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import HIDING_STATE_FIELD_COUNT, TopologyHidingState, build_topology_hiding_contact
+from proxy.dialog.feature_state.topology_hiding import (
+    HIDING_STATE_FIELD_COUNT,
+    TopologyHidingState,
+    build_topology_hiding_contact,
+)
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri

@@ -6,7 +6,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import TopologyHidingHooks
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import TopologyHidingState
+from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
 from proxy.features.topology_hiding.b2bua_tags import decrypt_dialog_ids_in_header
 from proxy.features.topology_hiding.outgoing import (
     build_request_with_topology_hidden,

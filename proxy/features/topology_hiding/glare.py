@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import reason_phrase
-from proxy.dialog.optional_fields import LAST_REINVITE_FIELD
+from proxy.dialog.encoding.optional_fields import LAST_REINVITE_FIELD
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small, reply_to_session_refresh
 from proxy.transaction.states import TransactionState

@@ -2,9 +2,9 @@ cimport cython
 
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
-from proxy.dialog.record cimport dialog_key
-from proxy.dialog.route_set cimport remote_target
+from proxy.dialog.encoding.record cimport dialog_key
+from proxy.dialog.feature_state.topology_hiding cimport TopologyHidingState, read_hiding_state
+from proxy.dialog.legs.route_set cimport remote_target
 from proxy.features.topology_hiding.b2bua_tags cimport (
     header_changes_to_mask_dialog_ids, encode_masking_flags_and_cseq_offset,
 )

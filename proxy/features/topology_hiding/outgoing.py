@@ -13,11 +13,8 @@ import cython
 from proxy.core.forwarding import ForwardingState
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.nat import sender_nat_address
-from proxy.dialog.record import dialog_key
-from proxy.dialog.route_set import remote_target
-from proxy.dialog.timer_negotiation import parse_session_timer
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     FLAG_HAS_DIALOG_RECORD,
@@ -25,6 +22,9 @@ from proxy.dialog.topology_hiding import (
     read_hiding_state,
     topology_hiding_state_after_transfer,
 )
+from proxy.dialog.legs.nat import sender_nat_address
+from proxy.dialog.legs.route_set import remote_target
+from proxy.dialog.timers.timer_negotiation import parse_session_timer
 from proxy.features.topology_hiding.b2bua_tags import (
     encode_masking_flags_and_cseq_offset,
     header_changes_to_mask_dialog_ids,

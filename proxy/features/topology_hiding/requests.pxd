@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport (
+from proxy.dialog.feature_state.topology_hiding cimport (
     TopologyHidingState,
     read_hiding_state,
     move_user_part_to_parameters,

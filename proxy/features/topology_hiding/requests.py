@@ -13,8 +13,7 @@ import cython
 
 from proxy.core.rewritten_routes import has_own_host
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.nat import without_flow
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     FLAG_KEEP_CONTACT_USER,
@@ -23,6 +22,7 @@ from proxy.dialog.topology_hiding import (
     put_callee_cseq_offset,
     read_hiding_state,
 )
+from proxy.dialog.legs.nat import without_flow
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_CALL_ID,

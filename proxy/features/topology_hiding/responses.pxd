@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport (
+from proxy.dialog.feature_state.topology_hiding cimport (
     TopologyHidingState,
     build_topology_hiding_contact,
     are_own_record_routes_stored,

@@ -10,7 +10,7 @@ import cython
 
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,

@@ -10,23 +10,23 @@ from __future__ import annotations
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.nat import sender_nat_address
-from proxy.dialog.optional_fields import SESSION_TIMERS_FIELD
-from proxy.dialog.route_set import remote_target
-from proxy.dialog.session_timers import (
+from proxy.dialog.encoding.optional_fields import SESSION_TIMERS_FIELD
+from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
+from proxy.dialog.feature_state.topology_hiding import TopologyHidingState, is_dialog_in_b2bua_mode
+from proxy.dialog.legs.nat import sender_nat_address
+from proxy.dialog.legs.route_set import remote_target
+from proxy.dialog.timers.session_timers import (
     SessionTimer,
     decode_session_timer,
     decode_session_timers,
 )
-from proxy.dialog.timer_negotiation import (
+from proxy.dialog.timers.timer_negotiation import (
     MIN_SESSION_EXPIRES_S,
     TIMER_OPTION_TAG,
     parse_session_timer,
     store_session_timers,
 )
-from proxy.dialog.topology_hiding import TopologyHidingState, is_dialog_in_b2bua_mode
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.sip.header_ids import (

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.signing.encryption cimport decrypt_token
 from proxy.core.signing.signer cimport BranchAndRouteSigner
-from proxy.dialog.topology_hiding cimport TopologyHidingState, find_parameter_value
+from proxy.dialog.feature_state.topology_hiding cimport TopologyHidingState, find_parameter_value
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 

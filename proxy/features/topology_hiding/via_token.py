@@ -8,7 +8,11 @@ import cython
 
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import HIDING_STATE_FIELD_COUNT, TopologyHidingState, find_parameter_value
+from proxy.dialog.feature_state.topology_hiding import (
+    HIDING_STATE_FIELD_COUNT,
+    TopologyHidingState,
+    find_parameter_value,
+)
 from proxy.sip.message import Message
 
 if not cython.compiled:

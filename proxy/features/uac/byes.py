@@ -8,23 +8,23 @@ from typing import Final
 from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
-from proxy.dialog import layout
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.deadlines import ByeRetries, next_dialog_timer_deadline
+from proxy.dialog.billing.last_seen import is_witness, move_end_to_last_seen
+from proxy.dialog.billing.outage import Outage, mark_unattended
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.intervals import TRANSFER_RECHECK_INTERVAL_S
-from proxy.dialog.last_seen import is_witness, move_end_to_last_seen
-from proxy.dialog.local_requests import HEADER_LINES_PATTERN, HeadersAndBody
-from proxy.dialog.outage import Outage, mark_unattended
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.pending_byes import (
+from proxy.dialog.encoding import layout
+from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.legs.local_requests import HEADER_LINES_PATTERN, HeadersAndBody
+from proxy.dialog.legs.pending_byes import (
     list_pending_byes,
     mark_bye_as_completed,
     mark_byes_pending,
     pending_bye_flag,
     schedule_bye_retry,
 )
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import PING_END_REASONS, DialogEvent, DialogState, EndReason
+from proxy.dialog.timers.deadlines import ByeRetries, next_dialog_timer_deadline
+from proxy.dialog.timers.intervals import TRANSFER_RECHECK_INTERVAL_S
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_client import DialogClient, DialogRequest

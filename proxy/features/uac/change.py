@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from proxy.dialog.bridge import CallPartyReference
+from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.features.uac.sdp_path import DIRECT_PATH, SdpPath
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.view import Party
-from proxy.features.dialog_tracking.target_refresh import find_user_of
+from proxy.features.dialog_tracking.in_dialog.target_refresh import find_user_of
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg
 from proxy.gateways.gateway import Gateway

@@ -2,7 +2,7 @@ from proxy.core.client_request cimport UacRequest
 from proxy.core.context cimport WorkerContext
 from proxy.core.next_hop.leg_route cimport LegRoute, route_to_party
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.local_requests cimport build_in_dialog_request
+from proxy.dialog.legs.local_requests cimport build_in_dialog_request
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.view cimport Party
 from proxy.features.topology_hiding.b2bua_tags cimport header_changes_for_cseq_shift, unmask_tags_in_response

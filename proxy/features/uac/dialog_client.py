@@ -9,16 +9,16 @@ from proxy.core.client_request import STATUS_TIMEOUT, AckRequest, UacRequest, no
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import LegRoute, route_to_party
 from proxy.core.next_hop.moved_phones import find_moved_party, redirect_transaction
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.local_requests import (
+from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.legs.cseq_shift import allocate_cseq
+from proxy.dialog.legs.local_requests import (
     NO_CONTENT,
     HeadersAndBody,
     build_in_dialog_request,
 )
-from proxy.dialog.reachability import put_new_address
+from proxy.dialog.legs.reachability import put_new_address
+from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage

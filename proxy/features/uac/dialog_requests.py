@@ -16,19 +16,10 @@ from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import find_closed_flow
 from proxy.core.next_hop.moved_phones import find_moved_party
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference
-from proxy.dialog.bridged import is_being_transferred
-from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.deadlines import (
-    confirm_dialog_without_ack,
-    due_keepalive_method,
-    is_parked_call_check_due,
-    next_dialog_timer_deadline,
-    reason_to_end_call_now,
-)
+from proxy.dialog.billing.last_seen import is_sign_of_life
+from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.last_seen import is_sign_of_life
-from proxy.dialog.layout import (
+from proxy.dialog.encoding.layout import (
     BYE_PENDING_FLAGS,
     FLAG_END_REQUESTED,
     FLAG_GATEWAY_BYE_PENDING,
@@ -36,13 +27,22 @@ from proxy.dialog.layout import (
     FLAG_OPTIONS_PING_CALLER,
     FLAG_USES_MEDIA_RELAY,
 )
-from proxy.dialog.optional_fields import DEPENDENT_LEGS_FIELD, UNREACHABLE_FIELD
-from proxy.dialog.outage import Outage
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.reachability import put_unreachable_since
-from proxy.dialog.replication_wait import RecentlySeenMessages
-from proxy.dialog.session_timers import restart_session_timer, session_timer_of
+from proxy.dialog.encoding.optional_fields import DEPENDENT_LEGS_FIELD, UNREACHABLE_FIELD
+from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET, CallPartyReference
+from proxy.dialog.feature_state.bridged import is_being_transferred
+from proxy.dialog.legs.cseq_shift import allocate_cseq
+from proxy.dialog.legs.reachability import put_unreachable_since
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.replication.replication_wait import RecentlySeenMessages
 from proxy.dialog.states import EndReason
+from proxy.dialog.timers.deadlines import (
+    confirm_dialog_without_ack,
+    due_keepalive_method,
+    is_parked_call_check_due,
+    next_dialog_timer_deadline,
+    reason_to_end_call_now,
+)
+from proxy.dialog.timers.session_timers import restart_session_timer, session_timer_of
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker

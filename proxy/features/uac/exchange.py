@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import reason_phrase
 from proxy.core.client_request import STATUS_TIMEOUT
-from proxy.dialog.cseq_shift import last_sent_cseq
-from proxy.dialog.local_requests import B2BUA_ALLOW_LINE, HeadersAndBody
+from proxy.dialog.legs.cseq_shift import last_sent_cseq
+from proxy.dialog.legs.local_requests import B2BUA_ALLOW_LINE, HeadersAndBody
 from proxy.dialog.states import DialogState
-from proxy.dialog.timer_negotiation import build_session_timer_headers
+from proxy.dialog.timers.timer_negotiation import build_session_timer_headers
 from proxy.dialog.view import Party
 from proxy.features.uac.change import Change, LegState, Outcome, Result, Urgency
 from proxy.features.uac.dialog_client import DialogRequest, via_branch_hash_input

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import reason_phrase
 from proxy.core.client_request import noop_status_callback
 from proxy.core.request import ServerRequest
-from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
+from proxy.dialog.legs.nat import nat_address_for_contact
+from proxy.dialog.legs.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.view import DialogView
 from proxy.features.media.leg_sdp import on_message_from_leg
 from proxy.features.uac.change import Outcome, Result

@@ -15,16 +15,16 @@ from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.stateless import restore_cseq_from_via_branch
-from proxy.dialog import layout
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.intervals import BYE_RECHECK_INTERVAL_S
-from proxy.dialog.nat import nat_address_for_contact
-from proxy.dialog.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
-from proxy.dialog.pending_byes import mark_bye_pending
-from proxy.dialog.record import dialog_key
-from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.legs.nat import nat_address_for_contact
+from proxy.dialog.legs.pending_byes import mark_bye_pending
+from proxy.dialog.legs.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timers.intervals import BYE_RECHECK_INTERVAL_S
 from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses

@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.client_request import AckRequest
 from proxy.core.request import ServerRequest
-from proxy.dialog.bridge import STEP_CALLS_BRIDGED, CallPartyReference
-from proxy.dialog.bridged import confirm_leg, find_other_dialog_of_bridge, mark_party_as_having_left
-from proxy.dialog.cseq_shift import allocate_bye_cseq, allocate_cseq, last_sent_cseq, translate_cseq_for_forwarding
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
-from proxy.dialog.optional_fields import DEPENDENT_LEGS_FIELD, OWN_ACKS_FIELD, SOLICITED_OFFERS_FIELD
-from proxy.dialog.pending_byes import pending_bye_flag
-from proxy.dialog.route_set import remote_target
+from proxy.dialog.encoding.layout import FLAG_HAS_BRIDGE_STATE
+from proxy.dialog.encoding.optional_fields import DEPENDENT_LEGS_FIELD, OWN_ACKS_FIELD, SOLICITED_OFFERS_FIELD
+from proxy.dialog.feature_state.bridge import STEP_CALLS_BRIDGED, CallPartyReference
+from proxy.dialog.feature_state.bridged import confirm_leg, find_other_dialog_of_bridge, mark_party_as_having_left
+from proxy.dialog.feature_state.topology_hiding import read_hiding_state
+from proxy.dialog.legs.cseq_shift import allocate_bye_cseq, allocate_cseq, last_sent_cseq, translate_cseq_for_forwarding
+from proxy.dialog.legs.pending_byes import pending_bye_flag
+from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.timer_negotiation import apply_granted_timer, store_sent_sdp
-from proxy.dialog.topology_hiding import read_hiding_state
+from proxy.dialog.timers.timer_negotiation import apply_granted_timer, store_sent_sdp
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.virtual_ip import discard_invite_silently
+from proxy.features.dialog_tracking.failover.virtual_ip import discard_invite_silently
 from proxy.features.media.bridged_media import sdp_after_relay
 from proxy.features.media.leg_sdp import PARTY_RESPONSE, continue_sdp
 from proxy.features.media.sdp_origin import MAX_TAG_BYTES, keep_rewriting_sdp_origin

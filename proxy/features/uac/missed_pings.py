@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.moved_phones import find_moved_party
-from proxy.dialog.reachability import put_unreachable_since, read_address_time_ms, read_unreachable_since
+from proxy.dialog.legs.reachability import put_unreachable_since, read_address_time_ms, read_unreachable_since
 from proxy.dialog.view import Party
 from proxy.registrar.devices import arrival_time_ms
 

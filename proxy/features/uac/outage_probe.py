@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 
 from proxy.core.client_request import STATUS_TIMEOUT
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.last_seen import store_last_seen
+from proxy.dialog.billing.last_seen import store_last_seen
+from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.dialog.view import Party
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
 from proxy.features.uac.dialog_client import DialogClient, DialogRequest

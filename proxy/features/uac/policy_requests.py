@@ -17,7 +17,7 @@ from proxy.core.client_request import STATUS_TIMEOUT, RequestBuilder, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import filter_reachable_targets
 from proxy.core.targets import is_reached_over_tls
-from proxy.dialog.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
+from proxy.dialog.legs.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
 from proxy.errors import BadMessage
 from proxy.features.gateways.failover import Gateways
 from proxy.features.policy_tools.services import PolicyServices

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.nat import is_private_address, nat_address_for_contact
+from proxy.dialog.legs.nat import is_private_address, nat_address_for_contact
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.media.bridged_media import parse_stored_address

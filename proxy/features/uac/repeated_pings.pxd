@@ -3,10 +3,10 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.next_hop.moved_phones cimport find_moved_party
 from proxy.core.probes cimport PendingProbes, Probe
+from proxy.dialog.billing.last_seen cimport is_witness, store_last_seen
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.last_seen cimport is_witness, store_last_seen
-from proxy.dialog.ping_round cimport PingRound
 from proxy.dialog.store cimport DialogStore
+from proxy.dialog.timers.ping_round cimport PingRound
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.view cimport Party
 from proxy.features.uac.dialog_client cimport via_branch_hash_input

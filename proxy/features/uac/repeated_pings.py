@@ -13,10 +13,10 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.core.probes import PendingProbes, Probe
-from proxy.dialog.deadlines import next_deadline_besides_options_pings
+from proxy.dialog.billing.last_seen import is_witness, store_last_seen
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.last_seen import is_witness, store_last_seen
-from proxy.dialog.ping_round import PingRound, allocate_next_round
+from proxy.dialog.timers.deadlines import next_deadline_besides_options_pings
+from proxy.dialog.timers.ping_round import PingRound, allocate_next_round
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 from proxy.features.uac.dialog_client import via_branch_hash_input

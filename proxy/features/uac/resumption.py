@@ -8,15 +8,15 @@ from typing import Final
 from proxy.core.call_jobs import CallJob
 from proxy.core.context import WorkerContext
 from proxy.core.job_priority import Priority
-from proxy.dialog.header import has_flag, read_state
-from proxy.dialog.optional_fields import PENDING_CANCELS_FIELD, UNFINISHED_REMEDY_FIELD
+from proxy.dialog.encoding.header import has_flag, read_state
+from proxy.dialog.encoding.optional_fields import PENDING_CANCELS_FIELD, UNFINISHED_REMEDY_FIELD
 from proxy.dialog.states import DialogState
-from proxy.features.dialog_tracking.pending_cancels import (
+from proxy.features.dialog_tracking.failover.pending_cancels import (
     forget_pending_cancels,
     is_answered_with_pending_cancels,
     resend_pending_cancels,
 )
-from proxy.features.dialog_tracking.takeover_scan import Rows
+from proxy.features.dialog_tracking.failover.takeover_scan import Rows
 from proxy.features.media.move_state import has_unfinished_remedy
 from proxy.features.uac.leg import Legs
 from proxy.sip.scanner import hash_call_id

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.local_requests import HeadersAndBody, build_in_dialog_request, in_dialog_destination_of
+from proxy.dialog.legs.local_requests import HeadersAndBody, build_in_dialog_request, in_dialog_destination_of
 from proxy.dialog.view import Party
 from proxy.features.media.anchoring import MediaAnchor, load_media_session
 from proxy.features.media.bridged_media import hops_to_party, party_address

@@ -17,8 +17,8 @@ from loadtests.reliability.ledger.setup import build_policy
 from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, SUBSCRIBER_PREFIX
 from proxy.core.next_hop.locate import NextHop, NextHopResult, build_next_hop_addresses_without_dns
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET
-from proxy.features.dialog_tracking.takeover import CallSetupFailover
+from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET
+from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.little_endian import get_u32
 from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_listeners

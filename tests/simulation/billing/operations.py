@@ -12,7 +12,7 @@ from typing import Any
 
 from sqlalchemy import create_engine, text
 
-from proxy.dialog.clock_steps import SteadyClock
+from proxy.dialog.billing.clock_steps import SteadyClock
 from proxy.shm.dialog_table import DialogTable
 from tests.simulation.billing.node import Node
 from tests.simulation.billing.simulation import Scenario, Simulation

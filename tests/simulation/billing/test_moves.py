@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from loadtests.reliability.ledger.agent import DOMAIN
-from proxy.features.dialog_tracking.leg_guard import LegGuard
+from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from tests.simulation.billing import node
 from tests.simulation.billing.moves import GAP_S, MOVES
 from tests.simulation.billing.node import ALICE, BOB

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.dialog.removal import is_dialog_removable
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.removal import is_dialog_removable
+from proxy.dialog.timers.sweep import DialogSweep
 
 
 class NotifyingSweep(DialogSweep):

@@ -10,7 +10,7 @@ from typing import Any
 from proxy.api.request import Request
 from proxy.core.async_operations import AsyncOperation, RunningAsyncOperations
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.limits.overload import (
     REQUEST_KIND_NEW_INVITE,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.view import DialogView
 
 

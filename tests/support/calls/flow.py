@@ -63,13 +63,13 @@ from functools import partial
 from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import packed_early_and_active_count
-from proxy.dialog.removal import is_dialog_removable
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record
+from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
+from proxy.dialog.encoding.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.removal import is_dialog_removable
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_requests import InDialogSender

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_key
-from proxy.dialog.replica_merge import is_dialog_tombstone
+from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DialogTable

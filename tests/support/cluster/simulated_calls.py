@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.layout import (
+from proxy.dialog.encoding.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
     ENDED_MS_OFFSET,
@@ -14,8 +14,8 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     USER_FLAGS_OFFSET,
 )
-from proxy.dialog.record import mutable_copy_with_added_leg, new_dialog_record
-from proxy.dialog.replica_merge import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.encoding.record import mutable_copy_with_added_leg, new_dialog_record
+from proxy.dialog.replication.replica_merge import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 

@@ -8,7 +8,7 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.cluster.merge import LastWriterWinsCodec
 from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs
-from proxy.dialog.replica_merge import DialogCodec
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.registrar.replica_merge import BindingsCodec
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.features.uac.dialog_requests import InDialogSender
 from tests.support.calls.flow import CollectingSweep
 from tests.support.calls.scripted_phone import ScriptedPhone

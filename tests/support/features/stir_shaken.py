@@ -14,7 +14,7 @@ from loadtests.machine.shaken_pki import (
     issue_ca_certificate,
     issue_signer_certificate,
 )
-from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.billing.call_detail import build_cdr
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.auth.authentication import Authentication
-from proxy.features.dialog_tracking.takeover import CallSetupFailover
-from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
+from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
+from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher
 from proxy.features.gateways.failover import Gateways
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.features.gateway_calls import TRUNK, requests

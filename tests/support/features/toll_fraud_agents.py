@@ -13,9 +13,9 @@ from loadtests.phones.simple_agent import SimpleAgent, format_refer_to
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import Leg, Transaction
 from loadtests.reliability.ledger.scheduler import Scheduler
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.cdr_fields import CallDetailRecord
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.sip.message import Message, parse
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit

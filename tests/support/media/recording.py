@@ -21,9 +21,9 @@ import orjson
 import pytest
 
 from proxy.api.public.request import to_public_request
-from proxy.dialog.call_detail import format_cdr
-from proxy.dialog.layout import FLAG_RECORDED
-from proxy.features.dialog_tracking.takeover_scan import TakeoverScan
+from proxy.dialog.billing.call_detail import format_cdr
+from proxy.dialog.encoding.layout import FLAG_RECORDED
+from proxy.features.dialog_tracking.failover.takeover_scan import TakeoverScan
 from proxy.features.recording.operations import PauseRequest, describe_recording
 from proxy.features.recording.recordings import Recordings
 from proxy.features.uac.resumption import resume_answered_calls

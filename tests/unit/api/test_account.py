@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.ended_call import build_call_history_entry
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.ended_call import build_call_history_entry
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import CallAndRegistrationHistory
 from tests.support.calls.bench import with_policy

@@ -8,7 +8,7 @@ import pytest
 
 from converter.compare.scenarios import SDP_TEMPLATE
 from converter.runtime.messages import rtpengine_options
-from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.billing.call_detail import build_cdr
 from proxy.features.media.anchoring import load_media_session
 from proxy.shm.batch_scan import iter_batches
 from tests.support.convert.conversion import convert_text

@@ -10,11 +10,11 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import UacRequest
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
-from proxy.dialog.pending_byes import mark_bye_as_completed, mark_byes_pending
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS, FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
+from proxy.dialog.legs.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.features.gateways.health_check import build_options_ping
 from tests.support.calls.dialog_views import view_of
 from tests.support.calls.scripted_phone import ScriptedPhone

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.cdr_fields import CallDetailRecord
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from proxy.registrar.lookup import target_for

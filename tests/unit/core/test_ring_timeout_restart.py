@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
 from workers.policy_kit import PolicyKit

@@ -17,7 +17,7 @@ from proxy.core.signing.flow_token import (
     rewrite_contact_with_nat_address,
 )
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import Message, parse

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.next_hop.flows import party_address_after_reconnect
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
 from tests.support.calls.bench import with_policy

@@ -7,7 +7,7 @@ from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.flow_token import CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, build_flow_token
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.signing.siphash import siphash
-from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
+from proxy.dialog.feature_state.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
 from proxy.features.topology_hiding.call_ids import external_call_id

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from proxy.dialog.call_detail import build_cdr, format_cdr
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.billing.call_detail import build_cdr, format_cdr
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
 from proxy.dialog.states import EndReason
 from tests.support.calls.dialog_views import view_of
 

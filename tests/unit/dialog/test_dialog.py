@@ -11,29 +11,19 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog import layout as dialog_layout
-from proxy.dialog.bridge import Bridge, ParkingState, TransferState
-from proxy.dialog.deadlines import (
-    confirm_dialog_without_ack,
-    due_keepalive_method,
-    is_parked_call_check_due,
-    next_dialog_timer_deadline,
-    reason_to_end_call_now,
-)
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.optional_fields import ANY_DIALOG_ID_FIELD
-from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
+from proxy.dialog.encoding import layout as dialog_layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD
+from proxy.dialog.encoding.record import read_dialog_id
+from proxy.dialog.encoding.record_checks import is_valid_dialog_record
+from proxy.dialog.feature_state.bridge import Bridge, ParkingState, TransferState
+from proxy.dialog.legs.route_set import has_contact_uri
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import read_dialog_id
-from proxy.dialog.record_checks import is_valid_dialog_record
-from proxy.dialog.removal import is_dialog_removable
-from proxy.dialog.replica_merge import is_dialog_tombstone
+from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
+from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.retry_queue import RetryQueue
-from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
-from proxy.dialog.session_timers import SessionTimer, encode_session_timers
 from proxy.dialog.states import (
     DIALOG_EVENT_COUNT,
     DIALOG_TRANSITIONS,
@@ -44,12 +34,22 @@ from proxy.dialog.states import (
     transition_table_as_bytes,
 )
 from proxy.dialog.store import COMMIT_RETRY_BATCH_SIZE, MAX_QUEUED_COMMIT_RETRIES, DialogStore
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.deadlines import (
+    confirm_dialog_without_ack,
+    due_keepalive_method,
+    is_parked_call_check_due,
+    next_dialog_timer_deadline,
+    reason_to_end_call_now,
+)
+from proxy.dialog.timers.intervals import DialogTimerSettings
+from proxy.dialog.timers.removal import is_dialog_removable
+from proxy.dialog.timers.session_timers import SessionTimer, encode_session_timers
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import LockTimeout, PolicyAborted, TableFull, UnknownDialogProfile
-from proxy.features.dialog_tracking.early_legs import end_early_dialogs_of_callee
+from proxy.features.dialog_tracking.call_setup.early_legs import end_early_dialogs_of_callee
 from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES
@@ -584,7 +584,7 @@ def test_every_queued_change_is_written_or_counted():
 def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
     """Otherwise long-lived entries would keep the sweep from reaching later ones."""
     for name in ("PROFILE_MEMBER_BATCH_SIZE", "PROFILE_ENTRIES_PER_SWEEP", "TOMBSTONE_BATCH_SIZE"):
-        monkeypatch.setattr(f"proxy.dialog.sweep.{name}", 4)
+        monkeypatch.setattr(f"proxy.dialog.timers.sweep.{name}", 4)
     trackers = TrackerPair(tmp_path, replicated=True)
     sweep, store = DialogSweep(trackers.one), trackers.one.store
     for number in range(40):

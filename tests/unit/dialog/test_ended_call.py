@@ -6,11 +6,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.ended_call import build_call_history_entry, encode_call_event
-from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
+from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.ended_call import build_call_history_entry, encode_call_event
+from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.encoding.layout import FLAG_CALLER_ANONYMOUS
 from proxy.dialog.states import EndReason
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import (

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.dialog import layout
-from proxy.dialog.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
-from proxy.dialog.record import replace_dialog_field
-from proxy.dialog.replica_merge import make_dialog_tombstone
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
+from proxy.dialog.encoding.record import replace_dialog_field
+from proxy.dialog.replication.replica_merge import make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from tests.support.calls.call_messages import invite, response
 from tests.support.cluster.dialog_node import KEY, Node

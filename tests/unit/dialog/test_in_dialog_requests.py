@@ -6,8 +6,11 @@ import random
 
 import pytest
 
-from proxy.dialog.bridge import ParkingState
-from proxy.dialog.cseq_shift import (
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.encoding.record_checks import is_valid_dialog_record
+from proxy.dialog.feature_state.bridge import ParkingState
+from proxy.dialog.legs.cseq_shift import (
     allocate_cseq,
     continue_cseq_after_transfer,
     cseq_before_forwarding,
@@ -15,16 +18,13 @@ from proxy.dialog.cseq_shift import (
     set_initial_cseq_shift,
     translate_cseq_for_forwarding,
 )
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.local_requests import (
+from proxy.dialog.legs.local_requests import (
     HEADER_LINES_PATTERN,
     HeadersAndBody,
     build_from_and_to_headers,
     build_in_dialog_request,
     in_dialog_destination_of,
 )
-from proxy.dialog.record import dialog_key
-from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.shm.named_values import encode_pairs

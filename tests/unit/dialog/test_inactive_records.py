@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
-from proxy.dialog.inactive_records import scan_inactive_records
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.inactive_records import scan_inactive_records
 from proxy.dialog.states import DialogState
 from proxy.shm.batch_scan import iter_batches
 from tests.support.calls.world import World

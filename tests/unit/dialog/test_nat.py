@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.nat import caller_nat_address, is_private_address, nat_address_for_contact, sender_nat_address
+from proxy.dialog.legs.nat import caller_nat_address, is_private_address, nat_address_for_contact, sender_nat_address
 from tests.support.calls.bench import request
 from tests.support.calls.world import address
 

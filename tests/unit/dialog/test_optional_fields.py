@@ -5,8 +5,8 @@ from __future__ import annotations
 import ast
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from proxy.dialog.decoded import DIALOG_LAYOUT
-from proxy.dialog.optional_fields import MERGE_RULE_BY_FIELD
+from proxy.dialog.encoding.decoded import DIALOG_LAYOUT
+from proxy.dialog.encoding.optional_fields import MERGE_RULE_BY_FIELD
 
 RELEASED_NAMES = """
 account forwarded_by transferred_by gateways number answered_by sos remote trunks attest origid verstat identity

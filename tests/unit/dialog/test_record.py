@@ -10,8 +10,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from proxy.dialog import layout
-from proxy.dialog.decoded import (
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import (
     DialogRecord,
     DialogRecordLayout,
     Leg,
@@ -19,7 +19,7 @@ from proxy.dialog.decoded import (
     decode_dialog_record,
     encode_dialog_record,
 )
-from proxy.dialog.record import (
+from proxy.dialog.encoding.record import (
     copy_with_added_leg,
     dialog_key,
     find_leg_offset,
@@ -32,8 +32,8 @@ from proxy.dialog.record import (
     replace_dialog_field,
     replace_leg_field,
 )
-from proxy.dialog.record_checks import is_valid_dialog_record
-from proxy.dialog.replica_merge import DialogCodec, make_dialog_tombstone
+from proxy.dialog.encoding.record_checks import is_valid_dialog_record
+from proxy.dialog.replication.replica_merge import DialogCodec, make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name

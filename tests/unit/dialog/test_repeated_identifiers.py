@@ -6,11 +6,11 @@ from itertools import product
 
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.duplicate_cdrs import select_best_cdrs
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.duplicate_cdrs import select_best_cdrs
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import PolicyAborted
 from proxy.shm.shared_cluster_state import SharedClusterState

@@ -12,20 +12,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.cluster.store import RecordExpiryCutoffs
-from proxy.dialog import layout
-from proxy.dialog.bridge import Bridge
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.header import format_cdr_dialog_id
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.header import format_cdr_dialog_id
+from proxy.dialog.encoding.record_checks import is_valid_dialog_entry, is_valid_dialog_key
+from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_key
-from proxy.dialog.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.replication.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore, is_dialog_abandoned
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.intervals import DialogTimerSettings
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import bounds
 from proxy.limits import counters as counter_ids

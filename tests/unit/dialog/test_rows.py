@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.dialog import layout
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
-from proxy.dialog.opensips_fields import (
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.opensips_fields import (
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
     encode_opensips_name_value_pairs,
     parse_opensips_dialog_variables,
     parse_opensips_list,
 )
-from proxy.dialog.rows import (
+from proxy.dialog.encoding.rows import (
     COLUMN_WIDTHS,
     DIALOG_VAR_FOR_ENCODED_RECORD,
     MAX_VARS_COLUMN_BYTES,

@@ -8,20 +8,20 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog import layout
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.clock_steps import SteadyClock
+from proxy.dialog.billing.duplicate_cdrs import rank_duplicate_cdr
+from proxy.dialog.billing.last_seen import move_end_to_last_seen
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.duplicate_cdrs import rank_duplicate_cdr
-from proxy.dialog.last_seen import move_end_to_last_seen
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
-from proxy.dialog.replica_merge import is_dialog_tombstone
+from proxy.dialog.encoding import layout
+from proxy.dialog.legs.cseq_shift import allocate_cseq
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
+from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.store import DialogStore
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,

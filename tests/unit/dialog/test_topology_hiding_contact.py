@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.topology_hiding import (
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,

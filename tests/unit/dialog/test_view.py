@@ -4,7 +4,7 @@ from dataclasses import fields
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
 from proxy.dialog.view import DialogView, Party
 from tests.support.calls.dialog_views import view_of
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.local_requests import in_dialog_destination_of
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.legs.local_requests import in_dialog_destination_of
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notify_bodies import (

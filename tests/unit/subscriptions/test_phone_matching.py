@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.lookup import lookup

@@ -7,8 +7,8 @@ from contextlib import suppress
 from urllib.parse import unquote_to_bytes
 
 from proxy.core.emergency import EmergencyMatcher
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.registrar.domains import Domains
 from proxy.sip.uri import parse_uri

@@ -6,13 +6,13 @@ import secrets
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from proxy.dialog import layout
-from proxy.dialog.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, CallPartyReference, TransferState
-from proxy.dialog.bridged import mark_party_as_having_left, store_transfer_state
-from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.feature_state.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import mark_party_as_having_left, store_transfer_state
+from proxy.dialog.feature_state.topology_hiding import is_dialog_in_b2bua_mode
 from proxy.dialog.states import DialogEvent, EndReason
-from proxy.dialog.topology_hiding import is_dialog_in_b2bua_mode
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.features.b2bua.refer import make_server_initiated_transfer

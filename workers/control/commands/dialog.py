@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.billing.ended_call import build_call_history_entry
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import build_call_history_entry
-from proxy.dialog.local_requests import HEADER_LINES_PATTERN
-from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
+from proxy.dialog.legs.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.errors import CorruptRecord, UnknownDialogProfile
 from proxy.registrar.binding import decode_bindings

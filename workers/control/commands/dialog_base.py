@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog import layout
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.removal import is_dialog_removable
+from proxy.dialog.encoding import layout
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timers.removal import is_dialog_removable
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CorruptRecord
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS

@@ -11,7 +11,7 @@ from typing import Any, Final
 import orjson
 
 from proxy.constants import SIP_PORT
-from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
 from proxy.errors import ShmError
 from proxy.limits import causes
 from proxy.registrar.binding import Binding

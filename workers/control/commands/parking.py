@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.dialog.bridge import ParkingState
-from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.feature_state.bridge import ParkingState
 from workers.control.commands.command import bytes_to_json_safe_str
 from workers.control.commands.declaration import command
 from workers.control.commands.dialog_base import DialogCommandBase

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAG_RECORDER_LEG
+from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.errors import CannotRecord
 from proxy.features.recording.messages import encode_step_request
 from proxy.features.recording.operations import (

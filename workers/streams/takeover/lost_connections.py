@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from proxy.dialog.account import extract_user_at_host
-from proxy.dialog.record_checks import is_valid_dialog_record
+from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.encoding.record_checks import is_valid_dialog_record
 from proxy.dialog.view import DialogView, Party
 from proxy.errors import CorruptRecord
 from proxy.registrar.binding import decode_bindings

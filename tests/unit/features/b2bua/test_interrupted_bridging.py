@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from proxy.dialog.decoded import decode_dialog_record
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.states import DialogState
 from proxy.shm.named_values import encode_pairs
 from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomAttendedTransfer, RandomTransfer
@@ -66,7 +66,7 @@ def crash_while_bridging(harness, completed_writes: int) -> bool:
         return encode_pairs(pairs)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("proxy.dialog.bridge.encode_pairs", encode_or_crash)
+        patch.setattr("proxy.dialog.feature_state.bridge.encode_pairs", encode_or_crash)
         try:
             harness.respond("carrier")
         except Killed:

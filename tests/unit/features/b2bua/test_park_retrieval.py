@@ -2,8 +2,8 @@
 
 import pytest
 
-from proxy.dialog.bridge import Bridge
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE
 from proxy.features.b2bua.local_leg import release_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer

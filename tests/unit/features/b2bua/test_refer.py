@@ -2,8 +2,8 @@
 
 import pytest
 
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.features.b2bua.refer import ReferTarget, parse_refer_to, transferee_name_addr
 from proxy.features.uac.remote_target import update_remote_target
 from proxy.registrar.domains import Domains

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
-from proxy.dialog.bridged import mark_party_as_having_left, store_transfer_state
-from proxy.dialog.record import find_leg_offset
+from proxy.dialog.encoding.record import find_leg_offset
+from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from tests.support.b2bua.answered_call import Call

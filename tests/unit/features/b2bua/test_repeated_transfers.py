@@ -5,7 +5,9 @@ from functools import partial
 
 import pytest
 
-from proxy.dialog.bridge import (
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.decoded import decode_dialog_record, encode_dialog_record
+from proxy.dialog.feature_state.bridge import (
     STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
     STEP_CALLS_BRIDGED,
@@ -13,9 +15,7 @@ from proxy.dialog.bridge import (
     STEP_REINVITING_TRANSFEREE,
     STEP_TRANSFER_FAILED,
 )
-from proxy.dialog.bridged import is_being_transferred
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
+from proxy.dialog.feature_state.bridged import is_being_transferred
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from tests.support.b2bua.attended_transfer import AttendedTransfer

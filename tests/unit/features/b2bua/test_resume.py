@@ -3,10 +3,10 @@
 import pytest
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.dialog.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, TransferState
-from proxy.dialog.bridged import mark_party_as_having_left, store_transfer_state
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.layout import FLAG_CALLER_AUTHENTICATED
+from proxy.dialog.feature_state.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
 from proxy.features.b2bua.attended_transfer import ask_transfer_target_for_sdp_offer, find_consultation_call

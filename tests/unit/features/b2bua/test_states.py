@@ -1,6 +1,6 @@
 """Properties of the transfer state machine."""
 
-from proxy.dialog.bridge import (
+from proxy.dialog.feature_state.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
     STEP_CALLS_BRIDGED,

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from proxy.dialog.bridge import STEP_BRIDGING_CALLS
+from proxy.dialog.feature_state.bridge import STEP_BRIDGING_CALLS
 from proxy.features.b2bua.transfer import Transfer
 from tests.support.b2bua.blind_transfer import CARRIER_SDP, TARGET_SDP, BlindTransfer, build_sdp, media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER

@@ -9,11 +9,11 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
-from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
-from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
-from proxy.dialog.local_requests import HeadersAndBody
+from proxy.dialog.encoding.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
+from proxy.dialog.legs.local_requests import HeadersAndBody
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.features.uac.dialog_client import DialogRequest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.deferred_messages import is_deferred_message_record
-from proxy.dialog.inactive_records import scan_inactive_records
+from proxy.dialog.encoding.inactive_records import scan_inactive_records
+from proxy.dialog.replication.deferred_messages import is_deferred_message_record
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.shm.shared_cluster_state import PEERS_RESYNC_PENDING
 from tests.support.calls.bench import records

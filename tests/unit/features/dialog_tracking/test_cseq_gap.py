@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from tests.support.cluster.peer_states import set_peer_state

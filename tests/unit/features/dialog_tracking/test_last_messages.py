@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.dialog.rules import DialogTrackingSettings
-from proxy.features.dialog_tracking.takeover_scan import TakeoverScan
+from proxy.features.dialog_tracking.failover.takeover_scan import TakeoverScan
 from proxy.features.uac.resumption import resume_answered_calls
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport, parse_address

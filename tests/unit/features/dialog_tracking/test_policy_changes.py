@@ -8,8 +8,8 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.reply import Reply
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_GATEWAY
+from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.encoding.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_GATEWAY
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender

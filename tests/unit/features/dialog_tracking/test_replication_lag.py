@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import packed_early_and_active_count
-from proxy.dialog.replica_merge import DialogCodec
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
+from proxy.dialog.encoding.record import packed_early_and_active_count
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from proxy.core.cseq import read_cseq_offset
-from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
-from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.deferred_messages import MessageAwaitingDialog, update_dialog_or_defer_message
-from proxy.dialog.layout import FLAG_ANSWER_INFERRED_FROM_BYE
-from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.encoding.layout import FLAG_ANSWER_INFERRED_FROM_BYE
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.replication.deferred_messages import MessageAwaitingDialog, update_dialog_or_defer_message
+from proxy.dialog.replication.outcome_certainty import compare_dialog_copies_by_reliability
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.sweep import DialogSweep
-from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
+from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS
+from proxy.dialog.timers.sweep import DialogSweep
+from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from proxy.shm.verdicts import PublishedVerdict, Verdict, write_verdict
@@ -166,7 +166,7 @@ def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(nod
 
 @pytest.mark.parametrize("records_per_slice", [1, 500])
 def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node, monkeypatch, records_per_slice) -> None:
-    monkeypatch.setattr("proxy.features.dialog_tracking.takeover_scan._RECORDS_PER_SLICE", records_per_slice)
+    monkeypatch.setattr("proxy.features.dialog_tracking.failover.takeover_scan._RECORDS_PER_SLICE", records_per_slice)
     ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.dialog_store
     record, did = node.dialog.encoded_record, node.dialog.did
     store.remove_record(node.key, node.dialog.cas_token)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.inactive_records import scan_inactive_records
+from proxy.dialog.encoding.inactive_records import scan_inactive_records
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import EndReason
-from proxy.features.dialog_tracking.setup_state import (
+from proxy.features.dialog_tracking.failover.setup_state import (
     CallSetupState,
     load_pending_invite_state,
     take_call_setup_ownership,
 )
-from proxy.features.dialog_tracking.takeover import MAX_TAKEOVERS_PER_CALL
+from proxy.features.dialog_tracking.failover.takeover import MAX_TAKEOVERS_PER_CALL
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
 

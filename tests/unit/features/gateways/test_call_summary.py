@@ -3,9 +3,9 @@
 import orjson
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.ended_call import build_call_history_entry
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.ended_call import build_call_history_entry
+from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.shm.history import CallAndRegistrationHistory
 from proxy.sip.reason import find_q850_cause
 from tests.support.features.gateway_calls import POLICY, call, callee_sends, challenge, requests, responses, trunk_kit

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.bridged import store_transfer_state
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import BYE_PENDING_FLAGS
-from proxy.dialog.local_requests import HeadersAndBody
+from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS
+from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.feature_state.bridged import store_transfer_state
+from proxy.dialog.legs.local_requests import HeadersAndBody
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways

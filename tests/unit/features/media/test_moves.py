@@ -10,11 +10,11 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.dialog.call_detail import format_cdr
-from proxy.dialog.ended_call import build_call_history_entry
-from proxy.dialog.layout import FLAG_CALLER_IS_GATEWAY
-from proxy.features.dialog_tracking.setup_state import load_pending_invite_state, remove_pending_invite_state
-from proxy.features.dialog_tracking.takeover import CallSetupFailover
+from proxy.dialog.billing.call_detail import format_cdr
+from proxy.dialog.billing.ended_call import build_call_history_entry
+from proxy.dialog.encoding.layout import FLAG_CALLER_IS_GATEWAY
+from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state, remove_pending_invite_state
+from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session, store_media_session
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, request_move
 from proxy.features.media_moves.conversation import Conversation

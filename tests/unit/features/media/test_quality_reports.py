@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
-from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
+from proxy.dialog.feature_state.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.media.anchoring import add_call_quality
 from proxy.features.media.quality import add_packet_counts_of_previous_relays, decode_quality_stats, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import encrypt_tag

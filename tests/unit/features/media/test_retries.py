@@ -4,7 +4,7 @@ import pytest
 
 from proxy.constants import TCP
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key
 from proxy.features.media.anchoring import load_media_session, store_media_session
 from proxy.sip.address import address_with_transport
 from tests.support.features.fake_media_relay import FakeRelaySet, MediaProxy, port_in, sdp

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
-from proxy.dialog.record import dialog_key
-from proxy.dialog.replica_merge import DialogCodec, make_dialog_tombstone
+from proxy.dialog.encoding.decoded import decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.replication.replica_merge import DialogCodec, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
-from proxy.features.dialog_tracking.takeover import CallSetupFailover
+from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.media.anchoring import load_media_session
 from proxy.features.media.commands import call_id_at_media_relay
 from proxy.features.media.move_state import NODE_FAILOVER

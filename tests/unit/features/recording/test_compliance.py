@@ -3,7 +3,7 @@
 import orjson
 import pytest
 
-from proxy.dialog.call_detail import format_cdr
+from proxy.dialog.billing.call_detail import format_cdr
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.health import set_gateway_health
 from tests.support.media.endpoint import SDP_TYPE

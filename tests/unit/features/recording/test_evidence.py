@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.dialog.recording import load_recording, put_recording
+from proxy.dialog.feature_state.recording import load_recording, put_recording
 from proxy.features.recording.audio_check import AudioCheck, Verdict
 from tests.support.media.endpoint import AUDIO_CODECS
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
-from proxy.dialog.ended_call import build_call_history_entry
+from proxy.dialog.billing.ended_call import build_call_history_entry
 from proxy.features.gateways.health_check import GatewayProber
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.recording import PAYLOAD

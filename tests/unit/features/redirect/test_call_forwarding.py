@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.subscriber import SUSPENDED_MARK, pack_ha1s

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from proxy.features.dialog_tracking.takeover import resume_stored_request
+from proxy.features.dialog_tracking.failover.takeover import resume_stored_request
 from proxy.features.stored_requests.request_store import (
     ROWS_PER_SCAN_BATCH,
     RequestStore,

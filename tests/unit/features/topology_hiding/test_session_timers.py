@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.timer_negotiation import parse_session_timer, store_sent_sdp
+from proxy.dialog.timers.timer_negotiation import parse_session_timer, store_sent_sdp
 from proxy.features.topology_hiding.session_timers import strip_timer_headers
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, REQUIRE, ROUTE, SESSION_EXPIRES, SUPPORTED, VIA

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER, TopologyHidingState
+from proxy.dialog.feature_state.topology_hiding import DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     decode_b2bua_tag,

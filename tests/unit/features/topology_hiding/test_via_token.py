@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
+from proxy.dialog.feature_state.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.topology_hiding.via_token import read_via_token
 from proxy.sip.message import Message, parse
 

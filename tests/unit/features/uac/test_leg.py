@@ -3,8 +3,8 @@
 import pytest
 
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
-from proxy.dialog.bridge import CallPartyReference
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.dialog.states import EndReason
 from proxy.features.uac.change import Change, LegState, Outcome, Urgency
 from proxy.features.uac.credentials import PartyCredentials

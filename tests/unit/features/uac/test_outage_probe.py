@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.outage import Outage
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.outage import Outage
 from tests.support.features.gateway_calls import requests, responses
 from tests.support.features.takeover_node import Node
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.layout import LEG_FLAG_GATEWAY
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.encoding.layout import LEG_FLAG_GATEWAY
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.calls.bench import records

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.billing.call_detail import build_cdr
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World

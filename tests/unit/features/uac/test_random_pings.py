@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.dialog import layout
-from proxy.dialog.cseq_shift import note_received_cseq
-from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
-from proxy.dialog.intervals import DialogTimerSettings
-from proxy.dialog.outage import Outage
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.legs.cseq_shift import note_received_cseq
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
+from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS
+from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.shm.flows import FlowTable, FlowTables

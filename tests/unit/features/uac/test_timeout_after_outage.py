@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from proxy.api.request import Request
-from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.last_seen import store_last_seen
-from proxy.dialog.outage import Outage
-from proxy.dialog.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.billing.call_detail import build_cdr
+from proxy.dialog.billing.last_seen import store_last_seen
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.rules import DialogTrackingSettings
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow

@@ -22,10 +22,10 @@ from proxy.cluster.link import ReplicationLinkState
 from proxy.cluster.messages import CallAndRateCountsMessage, ClusterHeartbeat, FrameKind, HelloMessage
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import RecordExpiryCutoffs
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import encode_dialog_record as encode_dialog
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import encode_dialog_record as encode_dialog
+from proxy.dialog.encoding.record import read_dialog_id
 from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, GATEWAY_CALLS_PROFILE, gateway_quota_key
-from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as counter_ids

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as counter_ids

@@ -11,12 +11,12 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.dialog import layout as dialog_layout
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key
+from proxy.dialog.encoding import layout as dialog_layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.errors import TableFull
 from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import Binding, encode_bindings

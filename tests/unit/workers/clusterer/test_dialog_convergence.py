@@ -9,11 +9,11 @@ from pathlib import Path
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.layout import FLAG_CDR_WRITTEN
-from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability
+from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITTEN
+from proxy.dialog.replication.outcome_certainty import compare_dialog_copies_by_reliability
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.timers.sweep import DialogSweep
 from proxy.errors import PolicyAborted
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import ALL, KEY, Node

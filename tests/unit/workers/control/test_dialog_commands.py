@@ -8,14 +8,14 @@ from functools import partial
 import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.dialog import layout
-from proxy.dialog.bridge import CallPartyReference, TransferState
-from proxy.dialog.bridged import mark_party_as_having_left
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, packed_early_and_active_count
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
+from proxy.dialog.feature_state.bridge import CallPartyReference, TransferState
+from proxy.dialog.feature_state.bridged import mark_party_as_having_left
+from proxy.dialog.feature_state.topology_hiding import FLAG_B2BUA
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import CREATED_DIALOGS
 from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock

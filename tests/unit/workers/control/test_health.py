@@ -21,8 +21,8 @@ import orjson
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.record import packed_early_and_active_count
+from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures

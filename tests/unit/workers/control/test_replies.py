@@ -30,11 +30,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.constants import TCP, TLS
-from proxy.dialog.bridge import ParkingState
-from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
-from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
-from proxy.dialog.record import dialog_key, packed_early_and_active_count
-from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
+from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
+from proxy.dialog.feature_state.bridge import ParkingState
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache

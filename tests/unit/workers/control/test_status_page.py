@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from proxy.dialog import rejection_sources
+from proxy.dialog.billing import rejection_sources
 from proxy.gateways import health
 from proxy.limits import causes
 from proxy.limits.counters import ANSWERED_DIALOGS, CREATED_DIALOGS, FAILED_DIALOGS

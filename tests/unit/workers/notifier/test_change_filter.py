@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.change_filter import CallChangeFilter
-from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.last_seen import store_last_seen
+from proxy.dialog.billing.last_seen import store_last_seen
+from proxy.dialog.encoding.change_filter import CallChangeFilter
+from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import WALL_MS, in_dialog_request, invite, response
 from workers.runtime.dialogs import create_dialog_tracker

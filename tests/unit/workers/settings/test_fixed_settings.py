@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from proxy.core.registry import FeatureRegistry
-from proxy.dialog.intervals import DialogTimerSettings
+from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP

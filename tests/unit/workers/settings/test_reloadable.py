@@ -11,7 +11,7 @@ import pytest
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.leg_guard import LegGuard
+from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding

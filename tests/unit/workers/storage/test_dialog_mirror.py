@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
-from proxy.dialog.record import dialog_key, packed_early_and_active_count
-from proxy.dialog.rows import dialog_record_to_sql_row, read_row_version
+from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
+from proxy.dialog.encoding.rows import dialog_record_to_sql_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as counter_ids

@@ -20,11 +20,11 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import DBAPIError
 
 from loadtests.phones.wire import build_register
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import decode_dialog_record as decode_call
-from proxy.dialog.layout import FLAG_OPTIONS_PING_CALLER
-from proxy.dialog.record import dialog_key
-from proxy.dialog.rows import dialog_record_to_sql_row
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import decode_dialog_record as decode_call
+from proxy.dialog.encoding.layout import FLAG_OPTIONS_PING_CALLER
+from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.encoding.rows import dialog_record_to_sql_row
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.auth.result_cache import RESULT_FOUND

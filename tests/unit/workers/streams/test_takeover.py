@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork, NamespacesNotPermitted
 from proxy.constants import TCP
-from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.view import DialogView
 from proxy.errors import SocketError
 from proxy.limits.counters import COUNTER_COUNT, TAKEOVER_ACK_FALLBACKS, TAKEOVER_CONNECTIONS

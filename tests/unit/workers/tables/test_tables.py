@@ -14,9 +14,9 @@ from uuid import UUID
 import pytest
 
 from loadtests.machine.ports import find_free_port
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.decoded import encode_dialog_record as encode_dialog
-from proxy.dialog.record import packed_early_and_active_count
+from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import encode_dialog_record as encode_dialog
+from proxy.dialog.encoding.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmUnavailable
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore

@@ -14,14 +14,14 @@ import orjson
 import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.dialog.call_detail import build_cdr, format_cdr
-from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.deadlines import OPTIONS_PING_FLAGS, due_keepalive_method
+from proxy.dialog.billing.call_detail import build_cdr, format_cdr
+from proxy.dialog.billing.clock_steps import SteadyClock
+from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.intervals import BYE_RECHECK_INTERVAL_S, MEDIA_RELEASE_TIMEOUT_S, DialogTimerSettings
-from proxy.dialog.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
-from proxy.dialog.outage import Outage
+from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
 from proxy.dialog.states import DialogEvent, EndReason
+from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS, due_keepalive_method
+from proxy.dialog.timers.intervals import BYE_RECHECK_INTERVAL_S, MEDIA_RELEASE_TIMEOUT_S, DialogTimerSettings
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
 from proxy.shm.history_codec import split_events

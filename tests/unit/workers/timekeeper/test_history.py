@@ -7,10 +7,10 @@ import time
 import pytest
 
 from proxy.constants import TLS
-from proxy.dialog import rejection_sources
-from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
-from proxy.dialog.ended_call import build_call_history_entry, encode_call_event
-from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
+from proxy.dialog.billing import rejection_sources
+from proxy.dialog.billing.ended_call import build_call_history_entry, encode_call_event
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
 from proxy.registrar.binding import Binding, encode_bindings

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.layout import FLAG_CDR_WRITTEN
+from proxy.dialog.encoding.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
 from proxy.shm.changes import ChangeLogRingBuffer

@@ -25,7 +25,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.registry import FeatureRegistry
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.layout import LEG_FLAG_LOST_IN_CRASH
+from proxy.dialog.encoding.layout import LEG_FLAG_LOST_IN_CRASH
 from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication

@@ -19,7 +19,7 @@ from loadtests.phones.wire import build_register
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, UDP, WS
 from proxy.core.history import add_rejection_event
 from proxy.core.proxy_request import make_proxy_request
-from proxy.dialog.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.services import PolicyServices

@@ -1,0 +1,71 @@
+cimport cython
+
+from proxy.dialog.billing.account cimport read_caller_account
+from proxy.dialog.billing.ended_call cimport read_failure_cause, read_hangup_reason
+from proxy.dialog.encoding.fields cimport read_optional_field_value
+from proxy.dialog.encoding.header cimport read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.record cimport read_dialog_string, read_leg_field
+from proxy.dialog.legs.nat cimport host_of
+from proxy.dialog.view cimport DialogView
+from proxy.shm.named_values cimport decode_pairs, find_value_by_name
+from proxy.shm.packed cimport get_u16, get_u32, get_u64
+from proxy.sip.bytes_builder cimport BytesBuilder
+from proxy.sip.grammar cimport find_byte
+
+cdef unsigned int FLAG_END_UNCONFIRMED, FLAG_RECORDED, GATEWAY_BYE_PENDING_FLAGS
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, END_STATUS_CODE_OFFSET
+cdef int END_REASON_OFFSET
+cdef int ENDED_MS_OFFSET, DIALOG_ID_EPOCH_OFFSET, FLAGS_OFFSET
+cdef int LEG_COUNT_OFFSET, DIALOG_ID_NODE_OFFSET, FROM_URI_INDEX, RECORD_HEADER_BYTES
+cdef int PROFILES_INDEX
+cdef int SOURCE_ADDRESS_INDEX, TO_URI_INDEX, VARIABLES_INDEX
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_HEADER_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
+cdef int LEG_TAG_INDEX
+cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT, END_REASON_FAILED
+cdef unsigned int STATUS_OK
+cdef bytes CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+cdef bytes CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
+cdef bytes HEX_DIGITS
+cdef bytes EMPTY_BYTES
+cdef bytes _IS_PLAIN_JSON_BYTE
+cdef tuple _ENDING_PARTY_BY_REASON_ID, END_REASON_NAMES, REMOTE_REJECTION_SOURCES
+cdef BytesBuilder _cdr_buffer
+
+@cython.locals(line=BytesBuilder, leg=Py_ssize_t)
+cpdef bytes format_cdr(DialogView call, tuple variables)
+@cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", line=BytesBuilder,
+               tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
+               bridge=bytes, destination=bytes)
+cdef int _add_party_fields_to_cdr(bytes key, bytes encoded_dialog, Py_ssize_t leg_offset) except -1
+@cython.locals(p="const unsigned char *", answered_ms="unsigned long long", start="long long",
+               answer_time_ms="long long", end="long long")
+cdef int _add_time_fields_to_cdr(bytes encoded_dialog) except -1
+@cython.locals(
+    p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
+    is_local=bint,
+)
+cdef int _add_outcome_fields_to_cdr(bytes encoded_dialog) except -1
+@cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, variable=bytes,
+               index=Py_ssize_t)
+cdef int _add_profiles_and_variables_to_cdr(bytes encoded_dialog, tuple variables) except -1
+@cython.locals(p="const unsigned char *", line=BytesBuilder, attest=bytes,
+               verstat=bytes, flags="unsigned int")
+cdef int _add_optional_fields_to_cdr(bytes encoded_dialog, Py_ssize_t leg_offset) except -1
+@cython.locals(prefix=bytes, reasons=bytes)
+cdef int _add_reason_headers_to_cdr(bytes encoded_dialog) except -1
+cdef int _add_stored_json_to_cdr(bytes prefix, bytes stored) except -1
+@cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
+cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_leg_offset) except -1
+@cython.locals(
+    p="const unsigned char *", answering_leg=Py_ssize_t, last_leg=Py_ssize_t, leg=Py_ssize_t,
+    answered_ms="unsigned long long",
+)
+cdef Py_ssize_t _find_answering_leg_offset(bytes encoded_dialog) except -1
+@cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
+               index=Py_ssize_t)
+cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1
+@cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
+cdef int _add_seconds_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
+cdef int _add_time_or_null_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
+@cython.locals(digits="unsigned char[16]", start=int)
+cdef int _add_hex_number_to_cdr(unsigned long long number) except -1

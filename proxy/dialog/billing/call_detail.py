@@ -1,0 +1,376 @@
+"""Call detail records (CDRs): formats one line of the CDR file from an encoded dialog record.
+
+The fields are described in cdr_fields.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import cython
+import orjson
+
+from proxy.dialog.billing.account import read_caller_account
+from proxy.dialog.billing.cdr_fields import CallDetailRecord
+from proxy.dialog.billing.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
+from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
+from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.fields import read_optional_field_value
+from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.layout import (
+    ANSWERED_MS_OFFSET,
+    CREATED_MS_OFFSET,
+    DIALOG_ID_EPOCH_OFFSET,
+    DIALOG_ID_NODE_OFFSET,
+    DIALOG_ID_OFFSET,
+    END_REASON_OFFSET,
+    END_STATUS_CODE_OFFSET,
+    ENDED_MS_OFFSET,
+    FLAG_ANSWER_INFERRED_FROM_BYE,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
+    FLAG_END_UNCONFIRMED,
+    FLAG_RECORDED,
+    FLAGS_OFFSET,
+    FROM_URI_INDEX,
+    GATEWAY_BYE_PENDING_FLAGS,
+    LEG_ANSWERED_MS_OFFSET,
+    LEG_CONTACT_INDEX,
+    LEG_COUNT_OFFSET,
+    LEG_DESTINATION_INDEX,
+    LEG_ENDED_MS_OFFSET,
+    LEG_HEADER_BYTES,
+    LEG_TAG_INDEX,
+    PROFILES_INDEX,
+    RECORD_HEADER_BYTES,
+    SOURCE_ADDRESS_INDEX,
+    TO_URI_INDEX,
+    VARIABLES_INDEX,
+)
+from proxy.dialog.encoding.optional_fields import (
+    ATTEST_FIELD,
+    BRIDGE_FIELD,
+    CALLED_NUMBER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
+    FAILED_ATTEMPTS_FIELD,
+    FAILURE_DETAILS_FIELD,
+    FORWARDED_BY_FIELD,
+    GATEWAYS_TRIED_FIELD,
+    MEDIA_STATS_FIELD,
+    ORIGID_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+    REMOTE_PHONES_FIELD,
+    TRANSFERRED_BY_FIELD,
+    VERSTAT_FIELD,
+)
+from proxy.dialog.encoding.record import read_dialog_string, read_leg_field
+from proxy.dialog.feature_state.bridge import Bridge
+from proxy.dialog.feature_state.recording import format_recording_for_cdr
+from proxy.dialog.legs.nat import host_of
+from proxy.dialog.legs.remote_phones import find_remote_phone
+from proxy.dialog.states import EndReason
+from proxy.dialog.view import DialogView
+from proxy.shm.named_values import decode_pairs, find_value_by_name
+from proxy.sip.bytes_builder import BytesBuilder
+from proxy.sip.reason import find_q850_cause
+
+if not cython.compiled:
+    from proxy.shm.little_endian import get_u16, get_u32, get_u64
+    from proxy.sip.grammar import find_byte
+
+_ENDING_PARTY_BY_REASON = {
+    EndReason.DOWNSTREAM_BYE: b"caller",  # OpenSIPS names the direction in which the BYE travels
+    EndReason.UPSTREAM_BYE: b"callee",
+    EndReason.CANCELLED: b"caller",
+    EndReason.FAILED: b"callee",
+}
+_ENDING_PARTY_BY_REASON_ID = tuple(_ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason)
+END_REASON_FAILED = int(EndReason.FAILED)
+STATUS_OK = 200
+EMPTY_BYTES = b""
+HEX_DIGITS = b"0123456789abcdef"
+# 1 for each byte that needs no escaping in a JSON string
+_IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
+_cdr_buffer = BytesBuilder()
+
+
+def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDetailRecord:
+    """Return the CDR of a call; `variables` names the dialog variables to include."""
+    cdr: CallDetailRecord = orjson.loads(
+        format_cdr(DialogView(record.key, encode_dialog_record(record)), tuple(variables))
+    )
+    return cdr
+
+
+def format_cdr(call: DialogView, variables: tuple[bytes, ...]) -> bytes:
+    """Return the CDR of a call as one line of JSON, with its line feed."""
+    line, key, encoded_dialog = _cdr_buffer, call.key, call.encoded_record
+    line.reset()
+    leg = _find_answering_leg_offset(encoded_dialog)
+    _add_party_fields_to_cdr(key, encoded_dialog, leg)
+    _add_time_fields_to_cdr(encoded_dialog)
+    _add_outcome_fields_to_cdr(encoded_dialog)
+    _add_profiles_and_variables_to_cdr(encoded_dialog, variables)
+    _add_optional_fields_to_cdr(encoded_dialog, leg)
+    line.add(b"}\n")
+    return line.to_bytes()
+
+
+def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int) -> int:
+    """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
+    p, key_bytes, line = encoded_dialog, key, _cdr_buffer
+    line.add(b'{"did":"')
+    _add_hex_number_to_cdr(get_u16(p, DIALOG_ID_NODE_OFFSET))
+    line.add(b".")
+    _add_hex_number_to_cdr(get_u32(p, DIALOG_ID_EPOCH_OFFSET))
+    line.add(b".")
+    _add_hex_number_to_cdr(get_u64(p, DIALOG_ID_OFFSET))
+    line.add(b'","node":')
+    line.add_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
+    tag_at = find_byte(key_bytes, 0, len(key), 0) + 1
+    tag_end = find_byte(key_bytes, tag_at, len(key), 0)
+    _add_json_string_to_cdr(b',"call_id":', key_bytes[: tag_at - 1] if tag_at else key)
+    _add_json_string_to_cdr(
+        b',"caller_tag":', key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES
+    )
+    _add_json_string_to_cdr(
+        b',"callee_tag":', read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES
+    )
+    _add_json_string_to_cdr(b',"caller":', read_dialog_string(encoded_dialog, FROM_URI_INDEX))
+    _add_json_string_to_cdr(b',"callee":', read_dialog_string(encoded_dialog, TO_URI_INDEX))
+    account, forwarder = (
+        read_caller_account(encoded_dialog),
+        read_optional_field_value(encoded_dialog, FORWARDED_BY_FIELD),
+    )
+    source = read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX)
+    bridge = read_optional_field_value(encoded_dialog, BRIDGE_FIELD)
+    _add_json_string_to_cdr(b',"account":', account)
+    _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
+    _add_json_string_to_cdr(b',"transferred_by":', read_optional_field_value(encoded_dialog, TRANSFERRED_BY_FIELD))
+    _add_json_string_to_cdr(b',"billed_to":', forwarder or account or host_of(source))
+    _add_json_string_to_cdr(b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
+    _add_json_string_to_cdr(b',"source":', source)
+    destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
+    remote_phones = read_optional_field_value(encoded_dialog, REMOTE_PHONES_FIELD)
+    if remote_phones and leg_offset:
+        phone = find_remote_phone(
+            remote_phones, destination, read_leg_field(encoded_dialog, leg_offset, LEG_CONTACT_INDEX)
+        )
+        destination = destination if phone is None else phone.address
+    return _add_json_string_to_cdr(b',"destination":', destination)
+
+
+def _add_time_fields_to_cdr(encoded_dialog: bytes) -> int:
+    """Append the call's timestamps and durations to the CDR being built.
+
+    Timestamps are wall-clock times. Durations are unaffected by changes of the system clock
+    (clock_steps.py).
+    """
+    p = encoded_dialog
+    answered_ms = get_u64(p, ANSWERED_MS_OFFSET)
+    _add_seconds_to_cdr(b',"start":', get_u64(p, CREATED_MS_OFFSET))
+    _add_time_or_null_to_cdr(b',"answer":', answered_ms)
+    _add_seconds_to_cdr(b',"end":', get_u64(p, ENDED_MS_OFFSET))
+    start = read_time_without_clock_jumps_ms(encoded_dialog, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD)
+    end = read_time_without_clock_jumps_ms(encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    answer_time_ms = (
+        read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+        if answered_ms
+        else end
+    )
+    _add_seconds_to_cdr(b',"setup_time":', answer_time_ms - start if answer_time_ms > start else 0)
+    return _add_seconds_to_cdr(b',"duration":', end - answer_time_ms if end > answer_time_ms else 0)
+
+
+def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
+    """Append the CDR fields that say how the call ended and where it was routed."""
+    p = encoded_dialog
+    is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
+    rejected_by = EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTED_BY_FIELD)
+    is_local = (
+        reason == END_REASON_FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
+    )
+    _cdr_buffer.add(b',"code":')
+    _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
+    _add_json_string_to_cdr(b',"reason":', END_REASON_NAMES[reason])
+    _add_json_string_to_cdr(b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
+    _add_json_string_to_cdr(b',"refused_by":', rejected_by)
+    _add_json_string_to_cdr(
+        b',"phrase":', EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTION_PHRASE_FIELD)
+    )
+    _add_json_string_to_cdr(b',"gateways":', read_optional_field_value(encoded_dialog, GATEWAYS_TRIED_FIELD))
+    return _add_json_string_to_cdr(b',"number":', read_optional_field_value(encoded_dialog, CALLED_NUMBER_FIELD))
+
+
+def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[bytes, ...]) -> int:
+    """Append the call's dialog profiles to the CDR, and the dialog variables named in `variables`."""
+    line = _cdr_buffer
+    line.add(b',"profiles":[')
+    separator = b"["
+    for name, value in decode_pairs(read_dialog_string(encoded_dialog, PROFILES_INDEX)):
+        _add_json_string_to_cdr(separator, name)
+        _add_json_string_to_cdr(b",", value)
+        line.add(b"]")
+        separator = b",["
+    line.add(b'],"variables":{')
+    separator = EMPTY_BYTES
+    for index in range(len(variables)):
+        name = variables[index]
+        variable = find_value_by_name(read_dialog_string(encoded_dialog, VARIABLES_INDEX), name)
+        if variable is not None and variables.index(name) == index:
+            _add_json_string_to_cdr(separator, name)
+            _add_json_string_to_cdr(b":", variable)
+            separator = b","
+    return line.add(b"}")
+
+
+def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
+    """Append the CDR fields that are omitted when they do not apply to the call."""
+    p, line = encoded_dialog, _cdr_buffer
+    cause = read_failure_cause(encoded_dialog)
+    if cause:
+        _add_json_string_to_cdr(b',"cause":', cause)
+    _add_reason_headers_to_cdr(encoded_dialog)
+    _add_stored_json_to_cdr(b',"failed_attempts":', read_optional_field_value(encoded_dialog, FAILED_ATTEMPTS_FIELD))
+    _add_stored_json_to_cdr(b',"media":', read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD))
+    _add_other_answered_legs_to_cdr(encoded_dialog, leg_offset)
+    attest, verstat = (
+        read_optional_field_value(encoded_dialog, ATTEST_FIELD),
+        read_optional_field_value(encoded_dialog, VERSTAT_FIELD),
+    )
+    if attest or verstat:
+        _add_json_string_to_cdr(b',"attest":', attest)
+        _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, ORIGID_FIELD))
+        _add_json_string_to_cdr(b',"verstat":', verstat)
+    flags = get_u32(p, FLAGS_OFFSET)
+    if flags & FLAG_RECORDED:
+        line.add(b',"siprec":' + format_recording_for_cdr(encoded_dialog))
+    if flags & FLAG_END_UNCONFIRMED or flags & GATEWAY_BYE_PENDING_FLAGS == GATEWAY_BYE_PENDING_FLAGS:
+        line.add(b',"unconfirmed":true')
+    if flags & FLAG_ANSWER_INFERRED_FROM_BYE:
+        line.add(
+            b',"inferred":["answer","end"]' if flags & FLAG_END_INFERRED_FROM_TIMEOUT else b',"inferred":["answer"]'
+        )
+    elif flags & FLAG_END_INFERRED_FROM_TIMEOUT:
+        line.add(b',"inferred":["end"]')
+    elif cause and get_u16(p, END_REASON_OFFSET) == EndReason.SETUP_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET):
+        line.add(b',"inferred":["end"]')  # the server has missed the final response, which may have been a 2xx
+    return 0
+
+
+def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:
+    """Append the Reason header of the BYE, CANCEL or failure response that ended the call, and its Q.850 cause."""
+    prefix, reasons = b',"hangup_reason":', read_hangup_reason(encoded_dialog)
+    if not reasons and not get_u64(encoded_dialog, ANSWERED_MS_OFFSET):
+        prefix, reasons = b',"details":', read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD)
+    if not reasons:
+        return 0
+    _add_json_string_to_cdr(prefix, reasons)
+    cause = find_q850_cause(reasons)
+    return _cdr_buffer.add(b',"q850_cause":%d' % cause) if cause else 0
+
+
+def _add_stored_json_to_cdr(prefix: bytes, stored: bytes) -> int:
+    """Append `prefix` and a JSON value, unless that is empty or another node has sent invalid JSON."""
+    if not stored:
+        return 0
+    try:
+        return _cdr_buffer.add(prefix + orjson.dumps(orjson.loads(stored)))
+    except (orjson.JSONDecodeError, orjson.JSONEncodeError):
+        return 0
+
+
+def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int) -> int:
+    """Append to the CDR the additional callees that answered a forked INVITE.
+
+    `main_leg_offset` is the offset of the leg that the CDR already names as the callee.
+    """
+    p, line = encoded_dialog, _cdr_buffer
+    has_forks = False
+    leg = RECORD_HEADER_BYTES
+    while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
+        if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
+            line.add(b"," if has_forks else b',"forks":[')
+            has_forks = True
+            _add_json_string_to_cdr(b'{"callee_tag":', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX))
+            _add_json_string_to_cdr(b',"destination":', read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX))
+            _add_seconds_to_cdr(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
+            _add_time_or_null_to_cdr(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
+            line.add(b"}")
+        leg += LEG_HEADER_BYTES
+    return line.add(b"]") if has_forks else 0
+
+
+def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
+    """Return the offset in a dialog record of the callee leg that answered first. If none answered,
+    return that of the last leg, or 0 if there are no legs.
+    """
+    p = encoded_dialog
+    answering_leg = last_leg = 0
+    leg = RECORD_HEADER_BYTES
+    while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
+        answered_ms = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
+        if answered_ms and (not answering_leg or answered_ms < get_u64(p, answering_leg + LEG_ANSWERED_MS_OFFSET)):
+            answering_leg = leg
+        last_leg = leg
+        leg += LEG_HEADER_BYTES
+    return answering_leg or last_leg
+
+
+def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
+    """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
+    p, is_plain, line = text, _IS_PLAIN_JSON_BYTE, _cdr_buffer
+    line.add(prefix)
+    if not text:
+        return line.add(b'""')
+    for index in range(len(text)):
+        if not is_plain[p[index]]:
+            return line.add(orjson.dumps(decode_utf8_for_json(text)))
+    line.add(b'"')
+    line.add(text)
+    return line.add(b'"')
+
+
+def _add_seconds_to_cdr(prefix: bytes, milliseconds: int) -> int:
+    """Append `prefix`, and then `milliseconds` as decimal seconds, to the CDR being built."""
+    line = _cdr_buffer
+    line.add(prefix)
+    line.add_number(milliseconds // 1000)
+    line.add(b".")
+    rest, unit = milliseconds % 1000, 100
+    while True:
+        line.add_slice(HEX_DIGITS, rest // unit, rest // unit + 1)
+        rest %= unit
+        if rest == 0:
+            return 0
+        unit //= 10
+
+
+def _add_time_or_null_to_cdr(prefix: bytes, milliseconds: int) -> int:
+    if milliseconds:
+        return _add_seconds_to_cdr(prefix, milliseconds)
+    _cdr_buffer.add(prefix)
+    return _cdr_buffer.add(b"null")
+
+
+def _add_hex_number_to_cdr(number: int) -> int:
+    if not cython.compiled:
+        digits = bytearray(16)
+    start = 16
+    while number or start == 16:
+        start -= 1
+        digits[start] = HEX_DIGITS[number & 15]
+        number >>= 4
+    return _cdr_buffer.add(digits[start:16])  # type: ignore[arg-type]
+
+
+def ms_to_seconds(milliseconds: int) -> float:
+    """Convert a Unix time in milliseconds to seconds."""
+    return milliseconds / 1000
+
+
+def decode_utf8_for_json(text: bytes) -> str:
+    """Decode bytes from a SIP message for JSON output, escaping invalid UTF-8."""
+    return text.decode("utf-8", "backslashreplace")

@@ -1,0 +1,35 @@
+cimport cython
+
+from proxy.dialog.billing.account cimport extract_user_at_host
+from proxy.dialog.encoding.fields cimport read_optional_field_value
+from proxy.dialog.encoding.header cimport read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.record cimport read_dialog_string
+from proxy.dialog.view cimport DialogView
+from proxy.shm.history_codec cimport append_cause, encode_event
+from proxy.shm.packed cimport get_u16, get_u32, get_u64
+
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, END_STATUS_CODE_OFFSET, ENDED_MS_OFFSET
+cdef int END_REASON_OFFSET, FLAGS_OFFSET
+cdef unsigned int FLAG_ACK_MISSING, FLAG_HAS_BRIDGE_STATE, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY, _AUDIO_OVERDUE_MS
+cdef dict _CAUSE_BY_END_REASON, _REASON_FIELD_BY_END_REASON
+cdef tuple _SUMMARY_BY_END_REASON
+cdef int FROM_URI_INDEX, SOURCE_ADDRESS_INDEX, TO_URI_INDEX
+cdef unsigned int FLAG_CALLER_ANONYMOUS, STATUS_OK
+cdef bytes CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, EMPTY_BYTES
+cdef int _HISTORY_EVENT_KIND_CALL
+
+@cython.locals(p="const unsigned char *", encoded_dialog=bytes, is_answered=bint,
+               is_anonymous="unsigned int", account=bytes, texts=tuple,
+               duration_ms="long long", code="unsigned int")
+cpdef bytes encode_call_event(DialogView call, unsigned int node)
+@cython.locals(p="const unsigned char *", answered_ms="unsigned long long", flags="unsigned int")
+cpdef bytes read_failure_cause(bytes encoded_dialog)
+@cython.locals(p="const unsigned char *")
+cpdef bint awaits_media_statistics(DialogView call, unsigned long long now) except -1
+@cython.locals(answer="long long", end="long long")
+cdef long long _read_duration_ms(bytes encoded_dialog) except *
+cdef bytes _encode_summary(bytes encoded_dialog, bint is_answered)
+cdef bytes _read_media_summary(bytes encoded_dialog)
+cpdef bytes read_hangup_reason(bytes encoded_dialog)
+@cython.locals(call=DialogView, record=bytes, gateways=bytes)
+cpdef add_gateway_durations(object calls, object durations_ms)

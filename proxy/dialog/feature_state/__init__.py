@@ -1,0 +1,1 @@
+"""The state that features store in a dialog record: transfers, recording, topology hiding and trunks."""

@@ -1,0 +1,488 @@
+"""Handling of ACKs, BYEs and INVITE responses that arrive before their call is replicated.
+
+With several nodes, a message can reach a node that does not yet have the call's dialog record, or
+has not yet learned of its 2xx. The message still carries information. An ACK proves that the call
+was answered. A 2xx tells where the callee is. A BYE or a failure response proves that the call has
+ended.
+
+The node keeps this information as an *observation* (`MessageAwaitingDialog`). It tries to apply the
+observation to the record for 30 seconds, which covers replication lag. If a peer is unreachable,
+the node also stores the observation in the dialog table. From there it is replicated, and every
+node that has the call's record applies it, however late that is.
+
+A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
+Its flags include `FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL`, and its key is
+
+    Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
+
+For a 2xx, the fields of `CalleeRoutingInfo` follow in the key, each after a space. If that
+makes the key too long, the observation is not stored.
+
+The fields of the record header are reused as follows:
+
+- The creation time holds the time of the message.
+- The CSeq holds the message's CSeq, and the end code holds its status.
+- The branch hash holds the hash of the INVITE's branch.
+- The 8 bytes of the timeout and lifetime hold the clock step (clock_steps.py).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from proxy.dialog.billing.clock_steps import decode_clock_step, encode_clock_step, read_system_clock_jump_ms
+from proxy.dialog.dialog import Dialog, make_dialog
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.fields import copy_with_optional_field
+from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.optional_fields import (
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    REJECTED_BY_FIELD,
+    REJECTION_PHRASE_FIELD,
+)
+from proxy.dialog.encoding.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id
+from proxy.dialog.encoding.record_checks import is_valid_dialog_key
+from proxy.dialog.legs.cseq_shift import set_initial_cseq_shift
+from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_inferred
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.states import PING_END_REASONS, DialogEvent, DialogState, EndReason
+from proxy.dialog.store import DialogStore
+from proxy.dialog.transitions import (
+    apply_ack_to_dialog,
+    apply_bye_response_to_dialog,
+    mark_dialog_ended,
+    mark_leg_answered_without_2xx,
+)
+from proxy.dialog.view import DialogView
+from proxy.errors import ShmError
+from proxy.limits.bounds import MAX_DIALOG_LEGS
+from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+
+_DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
+MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
+STATUS_REQUEST_TERMINATED: Final = 487
+_MESSAGE_KEY_SEPARATOR: Final = b"\0!"
+
+
+class CalleeRoutingInfo(NamedTuple):
+    """A callee's address, Contact and route set, taken from its 2xx response."""
+
+    destination: bytes
+    nat_address: bytes
+    contact: bytes
+    route_set: bytes  # last, because it may contain spaces
+
+
+class MessageAwaitingDialog(NamedTuple):
+    """A summary of a SIP message that this node could not apply to a dialog record when it arrived.
+
+    This happens in a cluster if the call's record, or the callee's 2xx in it, has not been
+    replicated here yet. The summary is kept and applied later, possibly by another node.
+
+    The message is an ACK, a BYE with its response status, or the final response to an INVITE. Each
+    of them proves that the call was answered or has ended.
+    """
+
+    dialog_event: int  # `DialogEvent.ACK`, `BYE`, `INVITE_2XX` or `INVITE_FAILED`
+    call_id: bytes
+    caller_tag: bytes  # without a `dialog_id`, the two tags of a BYE may be in either order
+    callee_tag: bytes
+    from_caller: bool
+    dialog_id: bytes  # as in the request's Route; a response has none
+    time_ms: int
+    wall_clock_adjustment_ms: int
+    cseq: int = 0
+    status: int = 0
+    branch_hash: int = 0
+    # only for a 2xx, whose `cseq` is the one the callee saw
+    callee_addresses: CalleeRoutingInfo | None = None
+
+    @property
+    def dialog_table_key(self) -> bytes:
+        """The key under which this ACK, BYE or response is kept in the dialog table until it can be applied."""
+        name = b"%d %d %b %b" % (self.dialog_event, self.from_caller, self.dialog_id, self.callee_tag)
+        name = b" ".join((name, *(self.callee_addresses or ())))
+        return dialog_key(self.call_id, self.caller_tag) + _MESSAGE_KEY_SEPARATOR + name
+
+
+def is_deferred_message_record(payload: bytes) -> bool:
+    """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
+    be applied to one.
+    """
+    return get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL != 0
+
+
+def decode_deferred_message(key: bytes, payload: bytes) -> MessageAwaitingDialog | None:
+    """Decode an ACK, BYE or response that is stored in the dialog table for a later merge. Return
+    None if its format is unknown to this version.
+    """
+    record, (call, _, name) = (decode_dialog_record(key, payload), key.partition(_MESSAGE_KEY_SEPARATOR))
+    try:
+        call_id, caller_tag = call.split(b"\0")
+        event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
+        parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
+        timestamp = record.created_ms, decode_clock_step(payload[layout.TIMEOUT_AT_S_OFFSET :])
+        details = record.invite_cseq, record.end_code, record.invite_branch_hash
+        callee = CalleeRoutingInfo(*address) if address else None
+        return MessageAwaitingDialog(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
+    except (ValueError, TypeError):
+        return None
+
+
+def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) -> bool:
+    """Handle an ACK or BYE for a call leg whose 2xx this node has not recorded. The message is
+    applied to the dialog record, or kept until that record has been replicated here. Return True if
+    it has ended the call.
+    """
+    store = dialog.store
+    call_id, caller_tag = dialog.key.split(b"\0")[:2]
+    callee_tag = dialog.sender().callee_tag
+    parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
+    timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
+    if event == DialogEvent.ACK and store.may_lack_peer_changes():
+        # the 2xx went through the peer, so both nodes are handling calls
+        DialogReplicationTimestamps(store.table).record_split_brain_evidence(store.wall_ms)
+    ended_dialog = update_dialog_or_defer_message(
+        store, MessageAwaitingDialog(event, *parties, *timestamp, cseq, status)
+    )
+    return ended_dialog is not None
+
+
+def update_dialog_or_defer_message(store: DialogStore, message: MessageAwaitingDialog) -> Dialog | None:
+    """Apply an ACK, BYE or response to its call's dialog record, or keep it for later.
+
+    The message is kept until the record has been replicated to this node. Return the dialog if the
+    message has ended the call, and otherwise None.
+    """
+    is_applied, ended_dialog = apply_deferred_message_to_dialog(store, message)
+    if is_applied or (store.may_lack_peer_changes() and _store_deferred_message(store, message)):
+        return ended_dialog
+    if 0 <= store.wall_ms - message.time_ms < _DEFERRED_MESSAGE_RETRY_MS:
+        store.defer_change_until_dialog_arrives(partial(update_dialog_or_defer_message, store, message))
+    return ended_dialog
+
+
+def apply_deferred_message_to_dialog(store: DialogStore, message: MessageAwaitingDialog) -> tuple[bool, Dialog | None]:
+    """Apply an earlier ACK, BYE or response to its dialog record, if that has arrived by now.
+
+    Return a pair. The first item is True if `message` need not be kept any longer. The second
+    item is the dialog if the message has ended the call, and otherwise None.
+    """
+    match = _find_call_of_message(store, message)
+    if match is None:
+        return False, None
+    dialog, message = match
+    was_live = dialog.is_live
+    dialog.update(_copy_updated_for_late_message, message)
+    is_applied = not dialog.commit_failed and _is_message_applied_to_record(dialog.encoded_record, message)
+    return is_applied, dialog if was_live and not dialog.is_live else None
+
+
+def apply_deferred_failure(call: Dialog) -> bool:
+    """Apply the failure response that a call's INVITE got before its record arrived. Return False if there is none."""
+    failure = MessageAwaitingDialog(DialogEvent.INVITE_FAILED, call.call_id, call.caller.tag, b"", False, b"", 0, 0)
+    payload = call.store.read_record(failure.dialog_table_key)[0]
+    stored = None if payload is None else decode_deferred_message(failure.dialog_table_key, payload)
+    return stored is not None and apply_deferred_message_to_dialog(call.store, stored)[0]
+
+
+def _store_deferred_message(store: DialogStore, unmatched: MessageAwaitingDialog) -> bool:
+    """Store an ACK, BYE or response in the dialog table, so that the node with the call applies it.
+    Return False if it cannot be stored now.
+    """
+    table = store.table
+    if (
+        not is_valid_dialog_key(unmatched.dialog_table_key)
+        or table.count >= MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
+    ):
+        return False
+    record = DialogRecord(
+        unmatched.dialog_table_key,
+        node=store.rules.node_id,
+        state=DialogState.DELETED,
+        created_ms=unmatched.time_ms,
+        next_check_at=layout.NO_DEADLINE,
+        flags=layout.FLAG_CDR_WRITE_STARTED | layout.FLAG_CDR_WRITTEN | layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
+        invite_cseq=unmatched.cseq,
+        invite_branch_hash=unmatched.branch_hash,
+        end_code=unmatched.status,
+    )
+    draft = bytearray(encode_dialog_record(record))
+    draft[layout.TIMEOUT_AT_S_OFFSET : layout.NEXT_TIMER_CHECK_AT_S_OFFSET] = encode_clock_step(
+        unmatched.wall_clock_adjustment_ms
+    )
+    with suppress(ShmError):
+        # The record is due at once. If the key exists, the first of several retransmissions is
+        # kept.
+        table.commit(unmatched.dialog_table_key, 0, store.encode_with_new_version(draft, 0), 0, 0)
+        if unmatched.dialog_event != DialogEvent.BYE:
+            DialogReplicationTimestamps(table).record_split_brain_evidence(store.wall_ms)
+        return True
+    return False
+
+
+def _find_call_of_message(
+    store: DialogStore, unmatched: MessageAwaitingDialog
+) -> tuple[Dialog, MessageAwaitingDialog] | None:
+    """Find the dialog of an ACK, BYE or response that matched no dialog record when it arrived.
+
+    Return (dialog, message), or None if there is still no such dialog. The returned message is
+    normally `unmatched` itself. A BYE without a dialog ID may come from either party, so its caller
+    and callee tags are swapped if the dialog matches only that way.
+    """
+    key = dialog_key(unmatched.call_id, unmatched.caller_tag)
+    candidates = [(key + b"\0" + unmatched.dialog_id, unmatched)] if unmatched.dialog_id else []
+    candidates.append((key, unmatched))
+    if unmatched.dialog_event == DialogEvent.BYE and not unmatched.dialog_id:
+        swapped = unmatched._replace(
+            caller_tag=unmatched.callee_tag, callee_tag=unmatched.caller_tag, from_caller=not unmatched.from_caller
+        )
+        candidates.append((dialog_key(unmatched.call_id, unmatched.callee_tag), swapped))
+    for key, item in candidates:
+        payload, cas_token = store.read_record(key)
+        if payload is not None and _belongs_to_call(item, payload):
+            return make_dialog(store, key, payload, cas_token), item
+    return None
+
+
+def _belongs_to_call(unmatched: MessageAwaitingDialog, payload: bytes) -> bool:
+    """Return True if an ACK, BYE or response belongs to the call in the dialog record `payload`.
+
+    The Call-ID and tag are already known to match.
+    """
+    if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
+        invite = (get_u32(payload, layout.INVITE_CSEQ_OFFSET), get_u32(payload, layout.INVITE_BRANCH_HASH_OFFSET))
+        return invite == (unmatched.cseq, unmatched.branch_hash)
+    if not unmatched.dialog_id or unmatched.dialog_id == format_dialog_id(payload):
+        return True
+    # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
+    leg = find_leg_offset(payload, unmatched.callee_tag)
+    return leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+
+
+def _is_message_applied_to_record(payload: bytes, unmatched: MessageAwaitingDialog) -> bool:
+    """Return True if a dialog record already contains the effect of an ACK, BYE or response.
+
+    The message `unmatched` then need not be kept. The result is False while a peer's copy could
+    still replace the record `payload` and undo that effect.
+    """
+    if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
+        return payload[layout.STATE_OFFSET] > DialogState.EARLY
+    flags, leg = (get_u32(payload, layout.FLAGS_OFFSET), find_leg_offset(payload, unmatched.callee_tag))
+    if flags & layout.FLAG_CDR_WRITE_STARTED:
+        return get_u64(payload, layout.ANSWERED_MS_OFFSET) > 0 and not is_answer_or_hang_up_inferred(payload)
+    is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+    return is_answered and not flags & layout.FLAG_ANSWER_INFERRED_FROM_BYE
+
+
+def _copy_updated_for_late_message(dialog: Dialog, unmatched: MessageAwaitingDialog) -> bytearray | None:
+    """Return a call's record updated for an ACK, BYE or response that is applied late; None if nothing changes."""
+    store, payload = dialog.store, dialog.encoded_record
+    if get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_CDR_WRITE_STARTED:
+        return None
+    if unmatched.callee_addresses is not None:
+        draft = _copy_updated_for_peer_2xx(unmatched, unmatched.callee_addresses, payload)
+    elif unmatched.dialog_event == DialogEvent.INVITE_FAILED:
+        draft = _copy_ended_by_failure_response(store, unmatched, payload)
+    else:
+        draft = _copy_updated_for_ack_or_bye(store, unmatched, payload)
+    if draft is None:
+        return None
+    updated = bytes(draft)
+    for name, time_offset in (
+        (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, layout.ANSWERED_MS_OFFSET),
+        (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, layout.ENDED_MS_OFFSET),
+    ):
+        has_clock_step = (
+            unmatched.wall_clock_adjustment_ms or store.clock_step_ms() or read_system_clock_jump_ms(payload, name)
+        )
+        if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(payload, time_offset):
+            updated = copy_with_optional_field(updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms))
+    return bytearray(updated)
+
+
+def _copy_updated_for_peer_2xx(
+    answer: MessageAwaitingDialog, address: CalleeRoutingInfo, payload: bytes
+) -> bytearray | None:
+    """Return a dialog record updated for a 2xx that another node has seen; None if unchanged.
+
+    `answer` is the 2xx, and `payload` is the current record. The record gets the callee's address
+    from `address`. If the 2xx is older than the recorded answer time, its time becomes the answer
+    time.
+    """
+    updated = _copy_with_callee_address(payload, answer, address) or payload
+    leg = find_leg_offset(updated, answer.callee_tag)
+    is_answered = leg >= 0 and get_u64(updated, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+    if is_answered and _is_message_older_than(
+        answer, updated, leg + layout.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+    ):
+        updated = _copy_with_answer_time(updated, leg, answer.time_ms)
+    return None if updated is payload else bytearray(updated)
+
+
+def _copy_with_callee_address(
+    payload: bytes, answer: MessageAwaitingDialog, address: CalleeRoutingInfo
+) -> bytes | None:
+    """Return a copy of the dialog record `payload` that has the callee's address, Contact and route set.
+
+    These values are in `address`, and come from the callee's 2xx, which `answer` describes. Return
+    None if the call has ended or the callee's leg already has an address. The leg is marked as
+    answered only later, when the ACK is applied.
+    """
+    call = DialogView(dialog_key(answer.call_id, answer.caller_tag), payload)
+    callee = call.find_party(answer.callee_tag)
+    if callee is None and len(call.callees) < MAX_DIALOG_LEGS:
+        callee = call.add_callee(answer.callee_tag)
+    if callee is None or callee.address or not call.is_live:
+        return None
+    callee.address, callee.nat_address, callee.contact, callee.route_set = address
+    callee.socket = callee.socket or call.caller.socket
+    if answer.cseq > call.invite_cseq:  # after trunk authentication
+        set_initial_cseq_shift(callee, call.invite_cseq, answer.cseq)
+    return call.encoded_record
+
+
+def _copy_ended_by_failure_response(
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes
+) -> bytearray | None:
+    """Return a copy of a dialog record, ended by a failure response that another node forwarded.
+
+    `unmatched` is that response. The result is None if the call was answered or is already known to
+    have ended.
+    """
+    flags = get_u32(payload, layout.FLAGS_OFFSET)
+    may_be_ended = payload[layout.STATE_OFFSET] != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
+        return None
+    for name in (REJECTED_BY_FIELD, REJECTION_PHRASE_FIELD):
+        payload = copy_with_optional_field(payload, name, b"")
+    draft = bytearray(payload)
+    is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED
+    put_u16(draft, layout.END_STATUS_CODE_OFFSET, unmatched.status)
+    put_u32(draft, layout.FLAGS_OFFSET, flags & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    reason = EndReason.CANCELLED if is_cancelled else EndReason.FAILED
+    mark_dialog_ended(draft, store, reason, unmatched.time_ms, is_cancelled)
+    return draft
+
+
+def _copy_updated_for_ack_or_bye(
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes
+) -> bytearray | None:
+    """Apply an ACK or BYE to a copy of the dialog record `payload`, and return the copy; None if
+    nothing changes. The message could not be applied when it arrived.
+    """
+    is_ack = unmatched.dialog_event == DialogEvent.ACK
+    has_ended = payload[layout.STATE_OFFSET] == DialogState.DELETED
+    leg = find_leg_offset(payload, unmatched.callee_tag)
+    is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+    if (
+        is_answered
+        and is_ack
+        and _is_message_older_than(
+            unmatched, payload, leg + layout.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+        )
+    ):
+        payload = _copy_with_answer_time(payload, leg, unmatched.time_ms)
+        return apply_ack_to_dialog(payload, store, leg, False, False) or bytearray(payload)
+    if is_answered and has_ended:
+        return _copy_with_end_time_of_bye(payload, leg, unmatched)
+    if has_ended and not _proves_ended_call_was_answered(payload, unmatched):
+        return None
+    if leg < 0:
+        if payload[layout.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
+            return None
+        leg = layout.RECORD_HEADER_BYTES + payload[layout.LEG_COUNT_OFFSET] * layout.LEG_HEADER_BYTES
+        cseq, strings = get_u32(payload, layout.INVITE_CSEQ_OFFSET), (b"",) * 5
+        payload = copy_with_added_leg(payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings)
+    if not is_answered and (is_ack or not unmatched.from_caller):
+        payload = _copy_with_leg_marked_answered(store, unmatched, payload, leg)
+    if is_ack:
+        return apply_ack_to_dialog(payload, store, leg, not is_answered, False)
+    return apply_bye_response_to_dialog(
+        payload, store, leg, unmatched.from_caller, unmatched.cseq, unmatched.status, unmatched.time_ms, False
+    )
+
+
+def _proves_ended_call_was_answered(payload: bytes, unmatched: MessageAwaitingDialog) -> bool:
+    """Return True if an ACK or BYE proves that the callee answered. The dialog record `payload`
+    shows the call as ended, and lacks that callee's 2xx.
+    """
+    if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
+        return False  # it may have ended an early dialog
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
+        return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
+            unmatched, payload, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+        )
+    return is_answer_or_hang_up_inferred(payload)
+
+
+def _copy_with_leg_marked_answered(
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes, leg_offset: int
+) -> bytes:
+    """Return a copy of a dialog record in which a callee's leg is marked as answered.
+
+    This node did not see the 2xx, but the ACK or BYE `unmatched` proves that there was one. The leg
+    is marked even if this node has already ended it.
+    """
+    draft, answered_ms = bytearray(payload), get_u64(payload, layout.ANSWERED_MS_OFFSET)
+    # the leg's BYE is applied again
+    if payload[leg_offset + layout.LEG_STATE_OFFSET] == DialogState.DELETED:
+        draft[leg_offset + layout.LEG_FLAGS_OFFSET] &= ~layout.LEG_FLAG_BYE_SEEN
+    is_ack = unmatched.dialog_event == DialogEvent.ACK
+    if is_ack and unmatched.time_ms < answered_ms:
+        put_u64(draft, layout.ANSWERED_MS_OFFSET, unmatched.time_ms)
+    return mark_leg_answered_without_2xx(bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack)
+
+
+def _is_message_older_than(
+    unmatched: MessageAwaitingDialog, payload: bytes, time_offset: int, clock_step_field: bytes
+) -> bool:
+    """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
+    dialog record `payload`.
+    """
+    return unmatched.time_ms - unmatched.wall_clock_adjustment_ms < read_time_without_clock_jumps_ms(
+        payload, time_offset, clock_step_field
+    )
+
+
+def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
+    """Return a copy of a dialog record in which a leg's answer time is `time_ms`, the time of the
+    leg's first 2xx or ACK.
+
+    This corrects an answer time that was estimated from a BYE or a retransmitted 2xx.
+    """
+    draft = bytearray(payload)
+    if get_u64(payload, layout.ANSWERED_MS_OFFSET) == get_u64(payload, leg_offset + layout.LEG_ANSWERED_MS_OFFSET):
+        put_u64(draft, layout.ANSWERED_MS_OFFSET, time_ms)
+    put_u64(draft, leg_offset + layout.LEG_ANSWERED_MS_OFFSET, time_ms)
+    put_u32(draft, layout.FLAGS_OFFSET, get_u32(payload, layout.FLAGS_OFFSET) & ~layout.FLAG_ANSWER_INFERRED_FROM_BYE)
+    return bytes(draft)
+
+
+def _copy_with_end_time_of_bye(payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog) -> bytearray | None:
+    """Return a copy of an ended call's record with the arrival time of the BYE `unmatched` as its end.
+
+    The BYE counts if it is older than the recorded end. If a failed ping has ended the call, the recorded end is only
+    its last sign of life, so a later BYE counts too, provided that it was accepted. The result is None otherwise, and
+    if the leg at `leg_offset` was not the last to end.
+    """
+    flags = get_u32(payload, layout.FLAGS_OFFSET)
+    is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(payload, layout.ENDED_MS_OFFSET)
+    is_older = _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    explains_failed_ping = (
+        200 <= unmatched.status < 300 and get_u16(payload, layout.END_REASON_OFFSET) in PING_END_REASONS
+    )
+    if unmatched.dialog_event != DialogEvent.BYE or not is_last or not (is_older or explains_failed_ping):
+        return None
+    reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE
+    draft = bytearray(payload)
+    put_u64(draft, layout.ENDED_MS_OFFSET, unmatched.time_ms)
+    put_u16(draft, layout.END_REASON_OFFSET, reason)
+    put_u64(draft, leg_offset + layout.LEG_ENDED_MS_OFFSET, unmatched.time_ms)
+    put_u16(draft, leg_offset + layout.LEG_END_REASON_OFFSET, reason)
+    put_u32(draft, layout.FLAGS_OFFSET, flags & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    return draft

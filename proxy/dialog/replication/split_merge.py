@@ -1,0 +1,107 @@
+"""Merges the outcomes of an answered call whose messages two disconnected nodes have shared (rule R24).
+
+`replica_merge.py` calls these functions only for such records, so they are not compiled.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
+from proxy.dialog.encoding.header import leg_offset_at
+from proxy.dialog.encoding.optional_fields import MEDIA_NODE_FIELD, ROUTED_TWICE_FIELD, MergeRule, list_fields_merged
+from proxy.dialog.encoding.record import find_leg_offset, read_leg_field
+from proxy.dialog.states import DialogState
+from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+
+
+def compare_different_answers(first: bytes, second: bytes) -> int:
+    """Compare two records in which different callees have answered. Return a positive number if `first` wins.
+
+    The caller hangs up on all callees but one (RFC 3261 §13.2.2.4), so the leg that it kept longest is the call. Return
+    0 if the records share an answered callee, or if that does not decide.
+    """
+    first_legs, second_legs = _find_answered_legs(first), _find_answered_legs(second)
+    if not first_legs or not second_legs or first_legs.keys() & second_legs.keys():
+        return 0
+    first_rank = max(_rank_leg(first, leg) for leg in first_legs.values())
+    second_rank = max(_rank_leg(second, leg) for leg in second_legs.values())
+    return (first_rank > second_rank) - (first_rank < second_rank)
+
+
+def is_late_answer(record: bytes, ended: bytes) -> bool:
+    """Return True if a phone has answered in `record` after the caller had hung up the callee in the record `ended`.
+
+    A gateway's late answer does not count, because it must be billed for as long as it lasts.
+    """
+    legs, ended_legs = _find_answered_legs(record), _find_answered_legs(ended)
+    if not legs or not ended_legs or legs.keys() & ended_legs.keys():
+        return False
+    if any(record[leg + layout.LEG_FLAGS_OFFSET] & layout.LEG_FLAG_GATEWAY for leg in legs.values()):
+        return False
+    answered_ms = get_u64(record, layout.ANSWERED_MS_OFFSET)
+    return all(0 < _read_bye_ms(ended, leg) < answered_ms for leg in ended_legs.values())
+
+
+def _find_answered_legs(record: bytes) -> dict[bytes, int]:
+    """Return the offset of each answered leg by its tag."""
+    legs = map(leg_offset_at, range(record[layout.LEG_COUNT_OFFSET]))
+    answered = [leg for leg in legs if get_u64(record, leg + layout.LEG_ANSWERED_MS_OFFSET)]
+    return {read_leg_field(record, leg, layout.LEG_TAG_INDEX): leg for leg in answered}
+
+
+def _rank_leg(record: bytes, leg: int) -> tuple[float, int]:
+    """Return until when the caller is known to have kept a leg. Among equals, the earlier answer ranks higher."""
+    is_live = record[leg + layout.LEG_STATE_OFFSET] == DialogState.CONFIRMED
+    return inf if is_live else _read_bye_ms(record, leg), -get_u64(record, leg + layout.LEG_ANSWERED_MS_OFFSET)
+
+
+def _read_bye_ms(record: bytes, leg: int) -> int:
+    """Return when a BYE ended a leg; 0 if none has."""
+    has_bye = record[leg + layout.LEG_FLAGS_OFFSET] & layout.LEG_FLAG_BYE_SEEN
+    return get_u64(record, leg + layout.LEG_ENDED_MS_OFFSET) if has_bye else 0
+
+
+def with_moved_media(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
+    """Return `winner` with the media session to which only the loser's node has moved the call.
+
+    Each node has passed a copy of the leg's 2xx through its own relay, but the parties use the session of the move. If
+    the winner's node has forwarded a later request, they may use either.
+    """
+    is_anchored = (
+        get_u32(winner, layout.FLAGS_OFFSET) & get_u32(loser, layout.FLAGS_OFFSET) & layout.FLAG_USES_MEDIA_RELAY
+    )
+    if not is_anchored or not read_optional_field_value(loser, MEDIA_NODE_FIELD):
+        return winner
+    if read_optional_field_value(winner, MEDIA_NODE_FIELD):
+        return winner
+    cseqs = layout.LEG_CALLER_CSEQ_OFFSET, layout.LEG_CALLEE_CSEQ_OFFSET
+    if any(get_u32(winner, leg + each) > get_u32(loser, loser_leg + each) for each in cseqs):
+        return copy_with_optional_field(winner, ROUTED_TWICE_FIELD, b"1")
+    for name in (*list_fields_merged(MergeRule.WITH_SDP_ANSWER), *list_fields_merged(MergeRule.WITH_MOVE)):
+        winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    return winner
+
+
+def with_observed_end(winner: bytes, loser: bytes) -> bytes:
+    """Return `winner`, whose end is inferred, with the time of the BYE that only `loser` has; else `winner` itself."""
+    if get_u32(loser, layout.FLAGS_OFFSET) & layout.FLAG_END_INFERRED_FROM_TIMEOUT:
+        return winner
+    for tag, leg in _find_answered_legs(winner).items():
+        is_last = get_u64(winner, leg + layout.LEG_ENDED_MS_OFFSET) == get_u64(winner, layout.ENDED_MS_OFFSET)
+        other = find_leg_offset(loser, tag)
+        if is_last and other >= 0 and (bye_ms := _read_bye_ms(loser, other)):
+            return _with_bye(winner, leg, bye_ms, get_u16(loser, other + layout.LEG_END_REASON_OFFSET))
+    return winner
+
+
+def _with_bye(record: bytes, leg: int, bye_ms: int, reason: int) -> bytes:
+    draft = bytearray(record)
+    put_u64(draft, layout.ENDED_MS_OFFSET, bye_ms)
+    put_u16(draft, layout.END_REASON_OFFSET, reason)
+    put_u32(draft, layout.FLAGS_OFFSET, get_u32(record, layout.FLAGS_OFFSET) & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    put_u64(draft, leg + layout.LEG_ENDED_MS_OFFSET, bye_ms)
+    put_u16(draft, leg + layout.LEG_END_REASON_OFFSET, reason)
+    draft[leg + layout.LEG_FLAGS_OFFSET] |= layout.LEG_FLAG_BYE_SEEN
+    return bytes(draft)

@@ -1,0 +1,1 @@
+"""Tracking of in-dialog requests: checking their senders, routing them, shifting CSeq numbers, and BYE."""

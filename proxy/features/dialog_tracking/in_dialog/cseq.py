@@ -1,0 +1,119 @@
+"""CSeq translation for dialogs into which the server has inserted its own requests.
+
+A party's requests are forwarded with a shifted CSeq, and the responses return with the original
+one. Headers that refer to a request by CSeq, such as RAck, are translated too.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from proxy.core.cseq import (
+    CSEQ_OFFSET_ROUTE_PARAM,
+    copy_response_with_cseq,
+    increase_cseq,
+    keep_original_cseq,
+    outgoing_cseq,
+    read_cseq_offset,
+)
+from proxy.core.forwarding import ForwardingState
+from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
+from proxy.dialog.legs.cseq_shift import (
+    cseq_before_forwarding,
+    is_after_gap,
+    set_initial_cseq_shift,
+    skip_peer_cseqs,
+    translate_cseq_for_forwarding,
+)
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.tracker import DialogTracker
+from proxy.limits.bounds import MAX_CSEQ
+from proxy.sip.header_ids import CSEQ
+from proxy.sip.message import Message
+from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, renumber_cseq_in_rack_and_event
+from proxy.versions.hlc import version_timestamp_ms
+
+
+def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
+    """Translate an in-dialog request's CSeq to the number that its receiver expects. The two differ
+    once this server has sent requests of its own in the dialog.
+    """
+    message = forwarding_state.message
+    if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding_state.flow_tokens:
+        _store_cseq_offset_from_route(forwarding_state, dialog)
+    cseq = translate_cseq_for_forwarding(dialog.recipient(), message.cseq)
+    if cseq == message.cseq or forwarding_state.original_cseq:
+        return
+    keep_original_cseq(forwarding_state)
+    changes = forwarding_state.header_changes()
+    changes.set_line_value(message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode()))
+    if message.method in ("INVITE", "CANCEL") and is_after_gap(dialog.recipient(), cseq):
+        # The previous node may have forwarded this re-INVITE with a lower CSeq. With the same Via branch, the receiver
+        # would take it for a retransmission, and would neither apply its SDP nor recognise its ACK.
+        forwarding_state.loop_hash = forwarding_state.get_loop_hash() ^ cseq
+    if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
+        map_cseq = partial(translate_cseq_for_forwarding, dialog.recipient())
+        for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():
+            changes.set_line_value(index, value)
+
+
+def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dialog) -> None:
+    """Copy the CSeq offset from this server's Route entry into a dialog record that lacks it.
+
+    The offset is missing if the 2xx was forwarded by a node that did not have the record, as in a
+    split brain.
+    """
+    if not dialog.recipient().own_cseq:
+        received, shift = (dialog.invite_cseq, read_cseq_offset(forwarding_state.flow_tokens))
+        if shift and received + shift <= MAX_CSEQ:
+            store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
+
+
+def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
+    """Increase a forwarded BYE's CSeq beyond those of the requests that an unreachable peer may have sent.
+
+    A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2). After a takeover the BYE may be a
+    retransmission of one that the peer has forwarded, so it keeps its CSeq until it is rejected.
+    """
+    store = dialog.store
+    activated_ms = version_timestamp_ms(dialog.sharing_tag_epoch())
+    has_taken_over = DialogReplicationTimestamps(store.table).is_after_last_sync(activated_ms)
+    is_unknown = dialog.cas_token == NOT_YET_REPLICATED_SENTINEL
+    if not (is_unknown or store.is_split_brain() or (store.has_lost_peer() and not has_taken_over)):
+        return
+    cseq = outgoing_cseq(forwarding_state) if forwarding_state.original_cseq else forwarding_state.message.cseq
+    raised = skip_peer_cseqs(dialog.recipient(), cseq)
+    if raised > cseq:
+        increase_cseq(forwarding_state, raised - forwarding_state.message.cseq)
+
+
+def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int) -> None:
+    """Record in the dialog that the callee with the To tag `tag` received the INVITE with a higher
+    CSeq than the caller sent.
+
+    Resending the INVITE with trunk credentials raises its CSeq. Later requests get the same offset.
+    """
+    if (callee := dialog.find_party(tag)) is not None:
+        callee.update_or_retry(set_initial_cseq_shift, received_cseq, sent_cseq)
+
+
+def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) -> None:
+    """Translate the `id` in the Event header of a NOTIFY back to the REFER's original CSeq.
+
+    This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
+    for the NOTIFY's sender.
+    """
+    map_cseq = partial(cseq_before_forwarding, dialog.sender())
+    for index, value in renumber_cseq_in_rack_and_event(forwarding_state.message, map_cseq).items():
+        forwarding_state.header_changes().set_line_value(index, value)
+
+
+def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
+    """Return a response that is forwarded statelessly, with its CSeq translated back to the number
+    that the request's sender used.
+    """
+    dialog = tracker.match_dialog(response)
+    if dialog is None:
+        return response
+    cseq = cseq_before_forwarding(dialog.recipient(), response.cseq)
+    return response if cseq == response.cseq else copy_response_with_cseq(response, cseq)

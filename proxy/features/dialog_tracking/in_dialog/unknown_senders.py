@@ -1,0 +1,107 @@
+"""Authenticates an in-dialog request that would move a leg or its media to an unknown address (rule R34).
+
+The Call-ID, the tags and the Route prove nothing: the other party knows them, and BLF shows most of them to watchers.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.core.forwarding import ForwardingState
+from proxy.core.hooks import PolicyHandler
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.user import User
+from proxy.dialog.billing.rejection_sources import REJECTED_AS_WRONG_USER
+from proxy.dialog.view import Party
+from proxy.features.auth.authentication import Authentication, authorize
+from proxy.features.auth.result_cache import RESULT_FOUND
+from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
+from proxy.features.dialog_tracking.in_dialog.target_refresh import (
+    find_user_of,
+    is_from_known_address,
+    is_from_new_port,
+)
+from proxy.features.toll_fraud.parties import are_in_same_tenant
+from proxy.features.toll_fraud.payers import user_for_aor
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.limits.counters import AUTH_USER_MISMATCHES
+from proxy.sip.uri import escape_user, parse_uri
+
+_REDIRECTING_METHODS: Final = ("INVITE", "UPDATE", "REFER")
+
+
+def find_claimed_party(request: ForwardingState) -> Party | None:
+    """Return the party in whose name a request comes from an unknown address; None if the request needs no proof."""
+    tracker, message = request.worker.dialog_tracker, request.message
+    dialog = (
+        None if tracker is None or _is_from_trusted_hop(request) else tracker.match_dialog(message, request.dialog_id)
+    )
+    if dialog is None or not dialog.is_live:
+        return None
+    party = dialog.sender()
+    may_redirect = message.method in _REDIRECTING_METHODS or (message.method == "PRACK" and message.body)
+    if not (may_redirect or is_from_new_port(request, party)):
+        return None
+    if (transfer := dialog.transfer) is not None and transfer.refer_request == message.data:
+        return None  # it was verified before a crash or failover
+    is_known = not poses_as_gateway(request, dialog) if party.is_gateway() else is_from_known_address(request, party)
+    return None if is_known else party
+
+
+def _is_from_trusted_hop(request: ForwardingState) -> bool:
+    """Return True for a request from a gateway, a trusted address, a peer node or this server."""
+    trusted, source = request.worker.features[GatewayAndTrustedAddresses], request.source
+    is_own = source.hostport_with_uri_params in request.worker.server_identity.listener_by_socket
+    is_from_peer = request.message.via_count > 1 and source.host in trusted.cluster_hosts
+    return is_own or is_from_peer or trusted.is_trusted_source(source)
+
+
+async def verify_sender(party: Party, is_strict: bool, policy: PolicyHandler, request: ProxyRequest) -> None:
+    """Run the policy if a request has the credentials of a party's user, and otherwise challenge or reject it.
+
+    If the party has no password, its request passes unless `is_strict` is True.
+    """
+    auth, aor = request.worker.features.get(Authentication), find_user_of(request.worker, party)
+    owner = user_for_aor(request.worker, aor)
+    if auth is None or not aor or not await _has_password(auth, owner):
+        if is_strict:
+            _reject(request, b"")
+        else:
+            await policy(request)
+        return
+    if not request.ensure_transaction():  # it absorbs the ACK for the challenge
+        return
+    user = await authorize(request, auth, None if auth.rules.realm else owner.realm, False, False)
+    if user is None:
+        return
+    if await _may_act_as(request, auth, user, owner):
+        request.forwarding.authenticated_caller = aor
+        await policy(request)
+    else:
+        request.worker.counters.add(AUTH_USER_MISMATCHES, 1)
+        _reject(request, user.aor)
+
+
+async def _has_password(auth: Authentication, user: User) -> bool:
+    for domain in dict.fromkeys((user.domain, user.realm)):
+        result = await auth.user_lookup.lookup(auth.build_subscriber_query(user.name, user.realm, domain))
+        if result is not None and result.lookup_status == RESULT_FOUND:
+            return True
+    return False
+
+
+async def _may_act_as(request: ProxyRequest, auth: Authentication, user: User, owner: User) -> bool:
+    """Return True if an authenticated user is the owner of a leg, or may register under the owner's name."""
+    is_same_domain = user.domain == owner.realm or are_in_same_tenant(request.worker, user.aor, owner.aor)
+    if is_same_domain and user.name == owner.name:
+        return True
+    uri = parse_uri(b"sip:%b@%b" % (escape_user(owner.name), owner.domain))
+    return bool(await auth.user_owns_alias(request, user, uri))
+
+
+def _reject(request: ProxyRequest, user: bytes) -> None:
+    source, call_id = request.source.hostport, request.message.call_id
+    request.worker.log.warning("sender is no party to the call", source=source, user=user, call_id=call_id)
+    request.rejected_by = REJECTED_AS_WRONG_USER
+    if request.ensure_transaction():
+        request.reject(403)
