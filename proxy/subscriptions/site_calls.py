@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
 from proxy.errors import TableFull
@@ -25,7 +25,7 @@ _CALLING_PROFILE: Final = b"#calling"
 
 def _remote_role(callee_state: DialogState | None) -> UserRoleInCall:
     """Return a role in a call of which nothing else is known; that of the caller if `callee_state` is None."""
-    legs = [] if callee_state is None else [Leg(state=callee_state)]
+    legs = [] if callee_state is None else [LegRecord(state=callee_state)]
     call = DialogView(b"", encode_dialog_record(DialogRecord(b"", callees=legs)))
     return UserRoleInCall(call, next(iter(call.callees), None))
 

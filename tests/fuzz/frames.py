@@ -20,7 +20,7 @@ from proxy.cluster.messages import (
     SnapshotRequest,
     WelcomeMessage,
 )
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.decoded import encode_dialog_record as encode_dialog
 from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_OPTIONS_PING_CALLEE, FLAG_REINVITE_PING_CALLER
 from proxy.dialog.states import DialogState, EndReason
@@ -59,10 +59,10 @@ def dialog() -> bytes:
             end_reason=EndReason.MI_TERMINATION,
             variables={b"account": b"4711"},
             profiles=[(b"caller", b"alice")],
-            caller=Leg(b"tag", b"sip:a@192.0.2.1", b"<sip:p;lr>", b"192.0.2.9:5060", sdp=b"v=0"),
+            caller=LegRecord(b"tag", b"sip:a@192.0.2.1", b"<sip:p;lr>", b"192.0.2.9:5060", sdp=b"v=0"),
             callees=[
-                Leg(b"x", b"sip:x@192.0.2.2", b"", b"192.0.2.9:5060", DialogState.DELETED),
-                Leg(b"to", b"sip:b@192.0.2.2", b"<sip:q;lr>", b"192.0.2.9:5060", DialogState.CONFIRMED),
+                LegRecord(b"x", b"sip:x@192.0.2.2", b"", b"192.0.2.9:5060", DialogState.DELETED),
+                LegRecord(b"to", b"sip:b@192.0.2.2", b"<sip:q;lr>", b"192.0.2.9:5060", DialogState.CONFIRMED),
             ],
         )
     )

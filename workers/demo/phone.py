@@ -33,7 +33,7 @@ class SipMessage:
 
 
 @dataclass
-class Leg:
+class PhoneDialog:
     """One party's state of a dialog, or of a request outside any dialog."""
 
     local: str
@@ -85,7 +85,7 @@ class Phone(asyncio.DatagramProtocol):
         """Send one OPTIONS to the server; return True if it responds with 200 in time."""
         return await self._request(self._create_leg(""), "OPTIONS", transmissions=1, interval_s=timeout_s) is not None
 
-    async def call(self, user: str) -> Leg | None:
+    async def call(self, user: str) -> PhoneDialog | None:
         """Call a user or a number and send audio; return None unless the call is answered."""
         leg, audio = self._create_leg(user), await self._open_audio(is_echo=False)
         if (answer := await self._request(leg, "INVITE", audio.sdp)) is None:
@@ -99,14 +99,14 @@ class Phone(asyncio.DatagramProtocol):
         self._start_task(audio.play())
         return leg
 
-    async def hang_up(self, leg: Leg) -> bool:
+    async def hang_up(self, leg: PhoneDialog) -> bool:
         """End a call; return True if it was still established and the BYE got a 200."""
         return self._end_call(leg.call_id) and await self._request(leg, "BYE") is not None
 
-    def _create_leg(self, user: str) -> Leg:
+    def _create_leg(self, user: str) -> PhoneDialog:
         domain = "{}:{}".format(*self._server)
         target = f"sip:{user}@{domain}" if user else f"sip:{domain}"
-        return Leg(f"<sip:{self.user}@{domain}>;tag={self._tag}", f"<{target}>", target)
+        return PhoneDialog(f"<sip:{self.user}@{domain}>;tag={self._tag}", f"<{target}>", target)
 
     async def _open_audio(self, is_echo: bool) -> AudioStream:
         audio, host = AudioStream(is_echo), self.transport.get_extra_info("sockname")[0]
@@ -124,7 +124,12 @@ class Phone(asyncio.DatagramProtocol):
         task.add_done_callback(self._tasks.discard)
 
     async def _request(
-        self, leg: Leg, method: str, sdp: str = "", transmissions: int = _MAX_TRANSMISSIONS, interval_s: float = _T1_S
+        self,
+        leg: PhoneDialog,
+        method: str,
+        sdp: str = "",
+        transmissions: int = _MAX_TRANSMISSIONS,
+        interval_s: float = _T1_S,
     ) -> SipMessage | None:
         """Send a request and return its 200, or None after any other result."""
         leg.cseq += 1
@@ -161,7 +166,7 @@ class Phone(asyncio.DatagramProtocol):
         sdp = audio.sdp if audio and request.method == "INVITE" else ""
         self.transport.sendto(self._encode(lines, sdp), self._server)
 
-    def _build_request(self, leg: Leg, method: str, sdp: str = "") -> bytes:
+    def _build_request(self, leg: PhoneDialog, method: str, sdp: str = "") -> bytes:
         lines = [
             f"{method} {leg.target} SIP/2.0",
             f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{secrets.token_hex(8)}",

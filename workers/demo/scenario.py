@@ -21,7 +21,7 @@ from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.errors import SipherdError
 from workers.clusterer.keys import generate_key_pair
 from workers.demo.node import DemoNode, PairSetup
-from workers.demo.phone import Leg, Phone
+from workers.demo.phone import Phone, PhoneDialog
 from workers.demo.results import DemoResults
 from workers.settings.value_types import Endpoint
 
@@ -114,7 +114,7 @@ class _Demo:
         if not await _wait_until(is_replicated, _START_TIMEOUT_S):
             raise SipherdError(f"the nodes did not form a cluster within {_START_TIMEOUT_S:.0f} s")
 
-    async def place_calls(self) -> dict[Phone, Leg]:
+    async def place_calls(self) -> dict[Phone, PhoneDialog]:
         _say(f"Placing {_CALL_COUNT} calls through node 1: half to a registered phone, half to a carrier.")
         calls, callee = {}, self._callees[0]
         await callee.register()
@@ -125,7 +125,7 @@ class _Demo:
             calls[phone] = leg
         return calls
 
-    async def measure_failover(self, calls: dict[Phone, Leg]) -> DemoResults:
+    async def measure_failover(self, calls: dict[Phone, PhoneDialog]) -> DemoResults:
         streams = [phone.calls[leg.call_id] for phone, leg in calls.items()]
         await asyncio.sleep(_TALK_S)
         signalling_gap_s = await self._fail_over()
@@ -144,7 +144,7 @@ class _Demo:
             call_ids, kept_calls, signalling_gap_s, relayed_gaps_s, is_answered, self._read_cdrs(call_ids)
         )
 
-    async def _hang_up(self, caller: Phone, leg: Leg) -> bool:
+    async def _hang_up(self, caller: Phone, leg: PhoneDialog) -> bool:
         """Return True if both parties still had the call, and the caller's BYE has ended it for the callee."""
         callee = next((phone for phone in self._callees if leg.call_id in phone.calls), None)
         return await caller.hang_up(leg) and callee is not None and leg.call_id not in callee.calls

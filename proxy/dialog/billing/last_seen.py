@@ -36,7 +36,7 @@ def _measure_unseen_ms(call: Dialog) -> int:
     return end_ms - _read_answer_ms(record) - Outage(call.store.table).seen_after_answer_ms(call)
 
 
-def is_witness(party: Party) -> bool:
+def decides_billed_time(party: Party) -> bool:
     """Return True if a party's responses decide how long a call is billed: its gateway, or a phone after an outage."""
     if party.is_gateway() or party.other.is_gateway():
         return party.is_billing_gateway()
@@ -48,7 +48,7 @@ def is_sign_of_life(party: Party) -> bool:
 
     Just after an outage one phone is not enough, because the other may have hung up. `OutageProbe` asks both.
     """
-    if not is_witness(party):
+    if not decides_billed_time(party):
         return False
     store = party.dialog.store
     return party.is_gateway() or not Outage(store.table).is_recent(store.wall_ms)
@@ -57,7 +57,9 @@ def is_sign_of_life(party: Party) -> bool:
 def end_at_outage(recipient: Party) -> bool:
     """End a call at the outage in which it was lost, as a 481 to the other party's BYE shows. This is a change."""
     call = recipient.dialog
-    has_ended_unseen = not call.is_live and is_witness(recipient) and Outage(call.store.table).is_unverified(call)
+    has_ended_unseen = (
+        not call.is_live and decides_billed_time(recipient) and Outage(call.store.table).is_unverified(call)
+    )
     if has_ended_unseen:
         move_end_to_last_seen(recipient)
     return has_ended_unseen
@@ -74,21 +76,21 @@ def on_answer_retransmitted(dialog: Dialog) -> None:
         store_last_seen(dialog)
 
 
-def move_end_to_last_seen(witness: Party) -> None:
+def move_end_to_last_seen(party: Party) -> None:
     """Mark a call's end as inferred, and move it back to the gateway's last sign of life.
 
     Without pings the end stays, because a caller could otherwise erase a whole call with a BYE that bypasses us. But a
     call that ended during an outage ends when that began.
     """
-    record, outage = witness.dialog, Outage(witness.dialog.store.table)
+    record, outage = party.dialog, Outage(party.dialog.store.table)
     record.flags |= layout.FLAG_END_INFERRED_FROM_TIMEOUT
-    if outage.is_unverified(record) or record.flags & (CALLER_PING_FLAGS if witness.is_caller else CALLEE_PING_FLAGS):
+    if outage.is_unverified(record) or record.flags & (CALLER_PING_FLAGS if party.is_caller else CALLEE_PING_FLAGS):
         unseen_ms = _measure_unseen_ms(record)
-        for callee in record.callees if witness.is_caller else ():  # the caller may have kept another leg for longer
+        for callee in record.callees if party.is_caller else ():  # the caller may have kept another leg for longer
             has_known_end = callee.flags & layout.LEG_FLAG_BYE_SEEN or callee.is_gateway()
-            if has_known_end and callee.answered_at_ms and callee.tag != witness.callee_tag:
+            if has_known_end and callee.answered_at_ms and callee.tag != party.callee_tag:
                 unseen_ms = min(unseen_ms, record.ended_ms - callee.ended_at_ms)
-        record.ended_ms = witness.ended_at_ms = record.ended_ms - max(unseen_ms, 0)
+        record.ended_ms = party.ended_at_ms = record.ended_ms - max(unseen_ms, 0)
 
 
 def is_billed_until_last_seen(call: Dialog) -> bool:

@@ -42,7 +42,7 @@ def declare_optional_field(name: bytes) -> Any:
 
 
 @dataclass(slots=True)
-class Leg:
+class LegRecord:
     """The state of one party of a tracked call: its tag, Contact, route set and CSeq.
 
     The leg of a callee also holds the CSeq numbers that the caller uses towards that callee.
@@ -157,8 +157,8 @@ class DialogRecord:
     failed_attempts: bytes = declare_optional_field(optional_fields.FAILED_ATTEMPTS_FIELD)
     caller_reason: bytes = declare_optional_field(optional_fields.CALLER_REASON_FIELD)
     callee_reason: bytes = declare_optional_field(optional_fields.CALLEE_REASON_FIELD)
-    caller: Leg = field(default_factory=Leg)
-    callees: list[Leg] = field(default_factory=list)
+    caller: LegRecord = field(default_factory=LegRecord)
+    callees: list[LegRecord] = field(default_factory=list)
     # optional fields of later versions
     unknown_optional_fields: NameValuePairs = field(default_factory=list)
 
@@ -265,7 +265,7 @@ class DialogRecordLayout:
 
 
 DIALOG_LAYOUT: Final = DialogRecordLayout(DialogRecord, layout.STRING_FIELD_COUNT)
-_LEG_LAYOUT: Final = DialogRecordLayout(Leg, layout.LEG_STRING_FIELD_COUNT)
+_LEG_LAYOUT: Final = DialogRecordLayout(LegRecord, layout.LEG_STRING_FIELD_COUNT)
 # the caller's strings are stored among those of the dialog
 _STRING_INDEX_BY_CALLER_FIELD: Final = {
     "contact": layout.CALLER_CONTACT_INDEX,
@@ -281,7 +281,7 @@ def decode_dialog_record(key: bytes, encoded_dialog: bytes) -> DialogRecord:
     if not is_record_well_formed(encoded_dialog):
         raise CorruptRecord(f"corrupt dialog record of {len(encoded_dialog)} bytes")
     p = encoded_dialog
-    caller = Leg([*key.split(b"\0", 2), b""][1], state=p[layout.STATE_OFFSET])
+    caller = LegRecord([*key.split(b"\0", 2), b""][1], state=p[layout.STATE_OFFSET])
     for name, index in _STRING_INDEX_BY_CALLER_FIELD.items():
         setattr(caller, name, read_dialog_string(p, index))
     return DialogRecord(
@@ -297,8 +297,8 @@ def decode_dialog_record(key: bytes, encoded_dialog: bytes) -> DialogRecord:
     )
 
 
-def _decode_leg(record: bytes, leg_offset: int) -> Leg:
-    return Leg(
+def _decode_leg(record: bytes, leg_offset: int) -> LegRecord:
+    return LegRecord(
         **_LEG_LAYOUT.decode_fields(
             record[leg_offset : leg_offset + layout.LEG_HEADER_BYTES],
             lambda index: read_leg_field(record, leg_offset, index),

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.fields import copy_with_optional_field
 from proxy.dialog.encoding.opensips_fields import (
     OPENSIPS_INTERNAL_VARIABLES,
@@ -95,12 +95,12 @@ COLUMN_WIDTHS: Final = {
 }
 
 
-def _main_callee_leg(record: DialogRecord) -> Leg:
+def _main_callee_leg(record: DialogRecord) -> LegRecord:
     """Return the one callee leg that goes into the call's row of the `dialog` table. That is the
     first confirmed leg, or else the first leg.
     """
     confirmed = (leg for leg in record.callees if leg.is_confirmed)
-    return next(confirmed, record.callees[0] if record.callees else Leg())
+    return next(confirmed, record.callees[0] if record.callees else LegRecord())
 
 
 def dialog_record_to_sql_row(record: DialogRecord) -> DialogRow:
@@ -245,9 +245,9 @@ def _record_from_opensips_row(row: Mapping[str, Any], variables: Mapping[bytes, 
         to_uri=_bytes_from_column(row["to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_from_uri=_bytes_from_column(row["mangled_from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_to_uri=_bytes_from_column(row["mangled_to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
-        caller=Leg(tag=tag, socket=convert_from_opensips_socket_name(_bytes_from_column(row["caller_sock"]))),
+        caller=LegRecord(tag=tag, socket=convert_from_opensips_socket_name(_bytes_from_column(row["caller_sock"]))),
     )
-    leg = Leg(
+    leg = LegRecord(
         tag=to_tag,
         socket=convert_from_opensips_socket_name(_bytes_from_column(row["callee_sock"])),
         answered_at_ms=started_ms,
@@ -261,49 +261,49 @@ def _record_from_opensips_row(row: Mapping[str, Any], variables: Mapping[bytes, 
     return record
 
 
-def _read_state(record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_state(record: DialogRecord, leg: LegRecord, value: Any) -> None:
     record.state = leg.state = _int_from_column(value)
 
 
-def _read_timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_timeout(record: DialogRecord, _leg: LegRecord, value: Any) -> None:
     record.timeout_at = _int_from_column(value) or 1  # 0 would mean no timeout
     record.lifetime_s = max(record.timeout_at - record.answered_ms // 1_000, 1)
 
 
-def _read_caller_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_caller_cseq(_record: DialogRecord, leg: LegRecord, value: Any) -> None:
     leg.cseq = _int_from_column(value, bounds.MAX_CSEQ)
 
 
-def _read_callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_callee_cseq(record: DialogRecord, leg: LegRecord, value: Any) -> None:
     leg.caller_cseq = _int_from_column(value, bounds.MAX_CSEQ)
     record.invite_cseq = record.invite_cseq or leg.caller_cseq
 
 
-def _read_caller_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_caller_ping_cseq(_record: DialogRecord, leg: LegRecord, value: Any) -> None:
     leg.proxy_cseq_to_caller = _int_from_column(value, bounds.MAX_CSEQ)
 
 
-def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_callee_ping_cseq(_record: DialogRecord, leg: LegRecord, value: Any) -> None:
     leg.proxy_cseq_to_callee = _int_from_column(value, bounds.MAX_CSEQ)
 
 
-def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_caller_routes(record: DialogRecord, _leg: LegRecord, value: Any) -> None:
     record.caller.route_set = _bytes_from_column(value)
 
 
-def _read_callee_routes(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_callee_routes(_record: DialogRecord, leg: LegRecord, value: Any) -> None:
     leg.route_set = _bytes_from_column(value)
 
 
-def _read_caller_contact(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_caller_contact(record: DialogRecord, _leg: LegRecord, value: Any) -> None:
     record.caller.contact = _uri_from_column(value)
 
 
-def _read_callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_callee_contact(_record: DialogRecord, leg: LegRecord, value: Any) -> None:
     leg.contact = _uri_from_column(value)
 
 
-def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_profiles(record: DialogRecord, _leg: LegRecord, value: Any) -> None:
     pairs = [(name.partition(b"/")[0], item) for name, item in parse_opensips_list(_bytes_from_column(value))]
     record.profiles = [
         (name, item)
@@ -312,13 +312,13 @@ def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
     ][: bounds.MAX_PROFILES_PER_DIALOG]
 
 
-def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_flags(record: DialogRecord, _leg: LegRecord, value: Any) -> None:
     opensips_flags = _int_from_column(value)
     record.flags &= ~_FLAGS_SHARED_WITH_OPENSIPS
     record.flags |= sum(flag for bit, flag in _FLAG_BY_OPENSIPS_BIT.items() if opensips_flags & bit)
 
 
-_COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
+_COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, LegRecord, Any], None]]] = {
     "state": _read_state,
     "timeout": _read_timeout,
     "caller_cseq": _read_caller_cseq,

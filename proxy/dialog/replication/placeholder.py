@@ -5,7 +5,7 @@ the node handle an in-dialog request, such as a BYE, that arrives before the rec
 from __future__ import annotations
 
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog, make_dialog
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.layout import RECORD_HEADER_BYTES
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogState
@@ -28,7 +28,7 @@ def make_placeholder_for_unreplicated_dialog(
     callee's tags may be given in either order.
     """
     key = dialog_key(call_id, caller_tag)
-    early_leg = Leg(callee_tag, state=DialogState.EARLY, proxy_cseq_to_callee=cseq_shift)
+    early_leg = LegRecord(callee_tag, state=DialogState.EARLY, proxy_cseq_to_callee=cseq_shift)
     payload = encode_dialog_record(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
     dialog = make_dialog(store, key, payload, NOT_YET_REPLICATED_SENTINEL)
     dialog.did, dialog.callee_leg_offset, dialog.from_caller = (dialog_id, RECORD_HEADER_BYTES, from_caller)

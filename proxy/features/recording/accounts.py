@@ -23,7 +23,7 @@ _RELAY_EVIDENCE_TTL_MS: Final = 2_000
 
 @dataclass(slots=True)
 class _Evidence:
-    """The period that one witness has confirmed without interruption, in Unix ms."""
+    """The period that the relay, or the recorder, has confirmed without interruption, in Unix ms."""
 
     since_ms: int = 0  # 0 while it confirms nothing
     until_ms: int = 0
@@ -135,7 +135,7 @@ class Accounts:
     # -- the record -------------------------------------------------------------------------------
 
     def _confirm(self) -> None:
-        """Book as recorded what both witnesses have confirmed."""
+        """Book as recorded the time that both the relay and the recorder have confirmed."""
         relay, recorder = self._relay, self._recorder
         until_ms = min(relay.until_ms, recorder.until_ms) if relay.since_ms and recorder.since_ms else 0
 

@@ -8,7 +8,7 @@ from typing import Final
 from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
-from proxy.dialog.billing.last_seen import is_witness, move_end_to_last_seen
+from proxy.dialog.billing.last_seen import decides_billed_time, move_end_to_last_seen
 from proxy.dialog.billing.outage import Outage, mark_unattended
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
@@ -132,7 +132,7 @@ class ByeSender(DialogClient):
             mark_unattended(
                 dialog, DialogReplicationTimestamps(dialog.store.table).peer_lost_at_ms(self.worker.wall_ms)
             )
-        if is_witness(party) and self._has_ended_unseen(party, status):
+        if decides_billed_time(party) and self._has_ended_unseen(party, status):
             move_end_to_last_seen(party)
         elif status == STATUS_NO_SUCH_DIALOG and dialog.end_reason in PING_END_REASONS and not dialog.is_live:
             move_end_to_first_missed_ping(party.other)

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.billing.last_seen cimport is_witness, store_last_seen
+from proxy.dialog.billing.last_seen cimport decides_billed_time, store_last_seen
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.timers.deadlines cimport due_keepalive_method, next_dialog_timer_deadline, reason_to_end_call_now
 from proxy.dialog.view cimport DialogView, Party

@@ -17,7 +17,7 @@ from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.stateless import restore_cseq_from_via_branch
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.legs.nat import nat_address_for_contact
@@ -213,9 +213,9 @@ class LateAnswers:
         is_known = attempt.call or self._find_first_answer(response)[0] or has_attempt
         return not is_known and not self._tracker.store.rules.replicated
 
-    def _build_leg(self, attempt: Attempt, response: Message, address: Address, listener: int) -> Leg:
+    def _build_leg(self, attempt: Attempt, response: Message, address: Address, listener: int) -> LegRecord:
         contact, now_ms = remote_target(response), self._worker.wall_ms
-        return Leg(
+        return LegRecord(
             response.to_tag,
             contact,
             extract_route_set_to_callee(self._undo_hiding(response), attempt.dialog_id),
@@ -230,7 +230,7 @@ class LateAnswers:
             nat_address=nat_address_for_contact(contact, b"", address),
         )
 
-    def _build_record(self, attempt: Attempt, response: Message, leg: Leg) -> DialogRecord:
+    def _build_record(self, attempt: Attempt, response: Message, leg: LegRecord) -> DialogRecord:
         """Return an ended dialog with the call's payer, and with the Call-ID, tags and URIs that the gateway knows."""
         store = self._tracker.store
         from_uri, to_uri = response.from_uri[:MAX_DIALOG_URI_BYTES], response.to_uri[:MAX_DIALOG_URI_BYTES]
@@ -265,7 +265,7 @@ class LateAnswers:
             caller_account=account,
             gateways_tried=attempt.cdr_fields.get(GATEWAYS_TRIED_FIELD, call.gateways_tried),
             outgoing_called_number=attempt.cdr_fields.get(CALLED_NUMBER_FIELD, call.outgoing_called_number),
-            caller=Leg(response.from_tag),
+            caller=LegRecord(response.from_tag),
             callees=[leg],
             **{name: getattr(call, name) for name in _INHERITED_FIELDS},
         )

@@ -3,7 +3,7 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.next_hop.moved_phones cimport find_moved_party
 from proxy.core.probes cimport PendingProbes, Probe
-from proxy.dialog.billing.last_seen cimport is_witness, store_last_seen
+from proxy.dialog.billing.last_seen cimport decides_billed_time, store_last_seen
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.timers.ping_round cimport PingRound

@@ -13,7 +13,7 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.core.probes import PendingProbes, Probe
-from proxy.dialog.billing.last_seen import is_witness, store_last_seen
+from proxy.dialog.billing.last_seen import decides_billed_time, store_last_seen
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.timers.deadlines import next_deadline_besides_options_pings
 from proxy.dialog.timers.ping_round import PingRound, allocate_next_round
@@ -125,7 +125,7 @@ class PingRepeater:
 
     def on_ping_accepted(self, party: Party, cseq: int, client: Transaction) -> None:
         """Keep a ping of the general code that has got its 200."""
-        call, is_evidence = self._find(party.dialog.key), is_witness(party)
+        call, is_evidence = self._find(party.dialog.key), decides_billed_time(party)
         if call is None or cseq != (call.caller_cseq if party.is_caller else call.callee_cseq):
             return
         if client.address.transport or party.leg_offset() != call.leg or (is_evidence and not party.is_gateway()):

@@ -64,7 +64,7 @@ from pathlib import Path
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record
 from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
 from proxy.dialog.encoding.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
@@ -493,7 +493,7 @@ class Flow:
         return self.deliver(self.phones[name], b"\r\n\r\n")
 
 
-def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
+def format_fields(part: DialogRecord | LegRecord, start_ms: int) -> str:
     """Format the non-empty fields of a dialog record or leg."""
     items = []
     for spec in fields(part):

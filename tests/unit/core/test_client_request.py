@@ -10,7 +10,7 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import UacRequest
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS, FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
 from proxy.dialog.legs.pending_byes import mark_bye_as_completed, mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
@@ -148,7 +148,7 @@ def test_unsendable_request_reports_503_immediately(tmp_path):
 
 def test_byes_planned_again_after_crash_keep_their_cseq():
     """An identical BYE is a retransmission; with another CSeq it would be a second BYE."""
-    leg = Leg(b"b", state=int(DialogState.CONFIRMED))
+    leg = LegRecord(b"b", state=int(DialogState.CONFIRMED))
     record = view_of(DialogRecord(b"key", state=int(DialogState.CONFIRMED), callees=[leg]))
     assert mark_byes_pending(record, EndReason.MI_TERMINATION, 7)
     planned = record.record()
@@ -159,7 +159,7 @@ def test_byes_planned_again_after_crash_keep_their_cseq():
 
 @pytest.mark.parametrize("last", [FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING])
 def test_byes_stay_pending_until_last_callee_completes(last):
-    legs = [Leg(b"a", flags=FLAG_BYE_TO_CALLEE_PENDING), Leg(b"b", flags=last)]
+    legs = [LegRecord(b"a", flags=FLAG_BYE_TO_CALLEE_PENDING), LegRecord(b"b", flags=last)]
     record = view_of(DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs))
     for tag, bit, flags in ((b"a", FLAG_BYE_TO_CALLEE_PENDING, BYE_PENDING_FLAGS), (b"b", last, 0)):
         assert mark_bye_as_completed(

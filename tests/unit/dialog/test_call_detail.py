@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.billing.call_detail import build_cdr, format_cdr
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.states import EndReason
 from tests.support.calls.dialog_views import view_of
 
@@ -26,8 +26,8 @@ def call(**more: object) -> DialogRecord:
     record.rejection_phrase, record.end_code, record.profiles = (b"No", 480, [(b"all", b"v"), (b"n", b"")])
     record.caller_account, record.forwarded_by, record.transferred_by = b"c@x", b"f@x", b"t@x"
     record.variables = {b"price": b"3", b"secret": b"4"}
-    record.caller = Leg(b"from")
-    record.callees = [Leg(b"late", destination=b"192.0.2.2:5060"), Leg(b"to", destination=b"d:1")]
+    record.caller = LegRecord(b"from")
+    record.callees = [LegRecord(b"late", destination=b"192.0.2.2:5060"), LegRecord(b"to", destination=b"d:1")]
     for name, value in more.items():
         setattr(record, name, value)
     return record
@@ -84,7 +84,7 @@ def test_cdr_of_call_answered_by_two_forks():
     assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), (
         "an unauthenticated From is not used as the account"
     )
-    record.callees.append(Leg(b"third", answered_at_ms=STARTED_MS + 3_000))
+    record.callees.append(LegRecord(b"third", answered_at_ms=STARTED_MS + 3_000))
     assert [fork["callee_tag"] for fork in build_cdr(record)["forks"]] == ["late", "third"]
 
 

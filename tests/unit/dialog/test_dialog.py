@@ -13,7 +13,7 @@ import pytest
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout as dialog_layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD
 from proxy.dialog.encoding.record import read_dialog_id
 from proxy.dialog.encoding.record_checks import is_valid_dialog_record
@@ -140,7 +140,7 @@ def test_new_record_contains_all_initial_call_data(trackers):
     fields = b"s:1", flags, 20, b"192.0.2.1:5060", b"192.0.2.9:1"
     dialog = trackers.one.create(message, *fields, b"vip", later)
     record = dialog.record()
-    caller = Leg(b"a", b"sip:a@192.0.2.1", b"", b"s:1", DialogState.UNCONFIRMED, sdp=b"v=0")
+    caller = LegRecord(b"a", b"sip:a@192.0.2.1", b"", b"s:1", DialogState.UNCONFIRMED, sdp=b"v=0")
     caller.nat_address = b"192.0.2.9:1"
     assert record == DialogRecord(
         dialog.key,
@@ -784,7 +784,7 @@ def test_each_response_updates_callee_address(trackers, source, expected):
     dialog = trackers.create()
     where = b"s:2", b"192.0.2.2:5060"
     dialog.on_provisional(response(180), *where, b"sip:here", b"192.0.2.7:1", dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL)
-    leg = Leg(
+    leg = LegRecord(
         b"b", b"sip:here", b"", b"s:2", DialogState.EARLY, dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL, caller_cseq=1
     )
     leg.destination, leg.nat_address = b"192.0.2.2:5060", b"192.0.2.7:1"
@@ -860,7 +860,7 @@ def test_2xx_is_tracked_when_early_legs_exceed_limit(trackers):
     routes = b"Record-Route: <sip:p;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n" % dialog.did
     answer = response(200, b"b99", routes=routes)
     dialog.on_answer(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
-    leg = Leg(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
+    leg = LegRecord(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
     leg.destination, leg.nat_address, leg.answered_at_ms = (b"192.0.2.9:5060", b"192.0.2.9:1", WALL_MS)
     assert dialog.record().callees[-1] == leg
     assert dialog.state == DialogState.CONFIRMED_NA
@@ -1307,7 +1307,7 @@ def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
 
 
 def due_pings(record: DialogRecord, now: int) -> list[tuple[bool, str]]:
-    (callee,) = view_of(replace(record, callees=[Leg(b"b", state=DialogState.CONFIRMED)])).callees
+    (callee,) = view_of(replace(record, callees=[LegRecord(b"b", state=DialogState.CONFIRMED)])).callees
     methods = [(party.is_caller, due_keepalive_method(party, now, TIMER_SETTINGS)) for party in (callee.other, callee)]
     return [each for each in methods if each[1]]
 
@@ -1315,7 +1315,7 @@ def due_pings(record: DialogRecord, now: int) -> list[tuple[bool, str]]:
 def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
-    record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
+    record.callees = [LegRecord(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
     assert reason_to_end_call_now(view_of(record), T0 + 79, TIMER_SETTINGS) == EndReason.NONE
     assert reason_to_end_call_now(view_of(record), T0 + 80, TIMER_SETTINGS) == EndReason.SETUP_TIMEOUT
 
@@ -1323,7 +1323,7 @@ def test_each_callee_has_its_own_ack_timeout():
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
-    record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
+    record.callees = [LegRecord(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
     assert reason_to_end_call_now(view_of(record), T0 + 60, TIMER_SETTINGS) == EndReason.NONE
 
 
@@ -1440,7 +1440,7 @@ def test_unacknowledged_call_is_due_at_ack_timeout():
     record = confirmed_record()
     record.state = DialogState.CONFIRMED_NA
     assert next_dialog_timer_deadline(view_of(record), T0, TIMER_SETTINGS) == T0 + 60
-    record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
+    record.callees = [LegRecord(b"a", state=DialogState.EARLY), LegRecord(b"b", state=DialogState.CONFIRMED_NA)]
     call = view_of(record)
     confirm_dialog_without_ack(call)
     assert [leg.state for leg in call.callees] == [DialogState.EARLY, DialogState.CONFIRMED]

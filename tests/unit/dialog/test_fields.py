@@ -10,7 +10,13 @@ from hypothesis import strategies as st
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import (
+    DIALOG_LAYOUT,
+    DialogRecord,
+    LegRecord,
+    decode_dialog_record,
+    encode_dialog_record,
+)
 from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.encoding.record import replace_dialog_field
 from proxy.dialog.replication.replica_merge import make_dialog_tombstone
@@ -23,7 +29,7 @@ CHANGES = st.tuples(st.sampled_from([b"media", b"hidden", b"number"]), st.binary
 
 def full_record() -> DialogRecord:
     """Return a record with strings before and after its optional fields."""
-    callees = [Leg(b"one", b"sip:b@192.0.2.2"), Leg(b"two", route_set=b"<sip:p;lr>")]
+    callees = [LegRecord(b"one", b"sip:b@192.0.2.2"), LegRecord(b"two", route_set=b"<sip:p;lr>")]
     return DialogRecord(KEY, from_uri=b"sip:a@x", variables={b"price": b"3"}, callees=callees)
 
 

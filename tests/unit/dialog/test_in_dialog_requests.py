@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.encoding.record_checks import is_valid_dialog_record
 from proxy.dialog.feature_state.bridge import ParkingState
@@ -42,8 +42,8 @@ def call(**callee: bytes) -> DialogRecord:
         state=4,
         from_uri=b"sip:alice@example.com",
         to_uri=b"sip:bob@example.com",
-        caller=Leg(b"a-tag", b"sip:alice@192.0.2.1:5062", b"", b"192.0.2.100:5060"),
-        callees=[Leg(**{"tag": b"b-tag", "contact": b"sip:bob@192.0.2.2", **callee}, state=4)],
+        caller=LegRecord(b"a-tag", b"sip:alice@192.0.2.1:5062", b"", b"192.0.2.100:5060"),
+        callees=[LegRecord(**{"tag": b"b-tag", "contact": b"sip:bob@192.0.2.2", **callee}, state=4)],
     )
 
 
@@ -229,7 +229,7 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 
 @pytest.mark.parametrize("to_caller", [True, False])
 def test_cseq_generation_stops_at_maximum(to_caller):
-    party = party_in(DialogRecord(KEY, callees=[Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)]), to_caller)
+    party = party_in(DialogRecord(KEY, callees=[LegRecord(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)]), to_caller)
     assert [allocate_cseq(party) for _ in range(2)] == [0x7FFFFFFF, 0]
     assert is_valid_dialog_record(party.dialog.encoded_record), "peers accept the record"
 
@@ -256,7 +256,7 @@ def test_cseq_offset_continues_from_renumbered_invite():
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(caller_cseq=2, cseq=3, previous_cseq_offset_to_callee=5, previous_cseq_offset_to_caller=5)
+    leg = LegRecord(caller_cseq=2, cseq=3, previous_cseq_offset_to_callee=5, previous_cseq_offset_to_caller=5)
     party = party_in(DialogRecord(KEY, callees=[leg]), to_caller)
     assert last_sent_cseq(party) == party.other.cseq == (3 if to_caller else 2)
     continue_cseq_after_transfer(party, last, since)

@@ -14,7 +14,7 @@ from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.decoded import (
     DialogRecord,
     DialogRecordLayout,
-    Leg,
+    LegRecord,
     declare_optional_field,
     decode_dialog_record,
     encode_dialog_record,
@@ -66,10 +66,10 @@ def full_record() -> DialogRecord:
         sharing_tag=b"vip",
         variables={b"account": b"17", b"": b"\0\xff"},
         profiles=[(b"caller", b"alice"), (b"all", b"")],
-        caller=Leg(b"1928301774", b"sip:a@192.0.2.1", b"<sip:p1;lr>,<sip:p2;lr>", b"s:1", state=4),
+        caller=LegRecord(b"1928301774", b"sip:a@192.0.2.1", b"<sip:p1;lr>,<sip:p2;lr>", b"s:1", state=4),
         callees=[
-            Leg(b"bob", b"sip:b@192.0.2.2", b"", b"s:2", 4, 1, 2, 3, 4, 5, 6, 7, 8),
-            Leg(b"bob2", b"", b"<sip:p3;lr>", b"", 2),
+            LegRecord(b"bob", b"sip:b@192.0.2.2", b"", b"s:2", 4, 1, 2, 3, 4, 5, 6, 7, 8),
+            LegRecord(b"bob2", b"", b"<sip:p3;lr>", b"", 2),
         ],
     )
 
@@ -129,11 +129,11 @@ def test_legs_are_added_and_found():
 def test_record_may_exceed_64_kib():
     """16 callees with SDP exceed 64 KiB. Likewise, a CSeq may exceed 16 bits."""
     record = full_record()
-    record.callees = [Leg(b"t%d" % n, route_set=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
+    record.callees = [LegRecord(b"t%d" % n, route_set=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
     payload = copy_with_added_leg(
         encode_dialog_record(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b""
     )
-    last = Leg(b"last", b"c", b"", b"s", 2, caller_cseq=2**31 - 1, answered_at_ms=2**40)
+    last = LegRecord(b"last", b"c", b"", b"s", 2, caller_cseq=2**31 - 1, answered_at_ms=2**40)
     last.destination = b"d"
     record.callees.append(last)
     assert payload == encode_dialog_record(record)
@@ -159,7 +159,8 @@ def test_any_string_field_can_be_replaced_in_payload():
     for _ in range(300):
         record = full_record()
         record.callees = [
-            Leg(b"t%d" % n, *(bytes(rng.choice((0, 0, 3)) * [65]) for _ in range(3))) for n in range(rng.randrange(4))
+            LegRecord(b"t%d" % n, *(bytes(rng.choice((0, 0, 3)) * [65]) for _ in range(3)))
+            for n in range(rng.randrange(4))
         ]
         record.sharing_tag = bytes(rng.choice((0, 2)))
         record.variables = {}
@@ -181,8 +182,8 @@ def test_any_string_field_can_be_replaced_in_payload():
 
 
 @dataclass(slots=True)
-class NextLeg(Leg):
-    """A `Leg` with an extra field, as a future version might define it."""
+class NextLeg(LegRecord):
+    """A `LegRecord` with an extra field, as a future version might define it."""
 
     colour: bytes = declare_optional_field(b"colour")
 
@@ -191,7 +192,7 @@ def test_optional_field_is_preserved_by_versions_that_do_not_know_it():
     form = DialogRecordLayout(NextLeg, layout.LEG_STRING_FIELD_COUNT)
     texts = form.encode_fields(bytearray(layout.LEG_HEADER_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full_record()
-    record.callees = [Leg(b"bob", unknown_optional_fields=decode_pairs(texts[-1]))]
+    record.callees = [LegRecord(b"bob", unknown_optional_fields=decode_pairs(texts[-1]))]
     record.unknown_optional_fields = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = copy_with_added_leg(encode_dialog_record(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
     payload = replace_dialog_field(
@@ -242,7 +243,7 @@ def test_corruption_is_detected():
 
 def test_legs_with_overlapping_strings_are_rejected():
     """Changing one leg's strings would corrupt those of the other leg."""
-    payload = bytearray(encode_dialog_record(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
+    payload = bytearray(encode_dialog_record(DialogRecord(KEY, callees=[LegRecord(b"a", state=2)] * 2)))
     assert is_valid_dialog_record(bytes(payload))
     payload[layout.RECORD_HEADER_BYTES + layout.LEG_STRINGS_OFFSET] += 1
     assert not is_valid_dialog_record(bytes(payload))

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.header import format_cdr_dialog_id
 from proxy.dialog.encoding.record_checks import is_valid_dialog_entry, is_valid_dialog_key
 from proxy.dialog.feature_state.bridge import Bridge
@@ -61,10 +61,10 @@ def record(**more: Any) -> DialogRecord:
         from_uri=b"sip:alice@example.com",
         variables={b"account": b"4711"},
         profiles=[(b"caller", b"alice"), (b"all", b"")],
-        caller=Leg(b"from", b"sip:a@192.0.2.1", b"<sip:p;lr>", LISTENER),
+        caller=LegRecord(b"from", b"sip:a@192.0.2.1", b"<sip:p;lr>", LISTENER),
         callees=[
-            Leg(b"x", b"sip:x@192.0.2.3", b"", LISTENER, DialogState.DELETED, 0, 1),
-            Leg(b"to", b"sip:b@192.0.2.2", b"", LISTENER, DialogState.CONFIRMED, 0, 3, 9, 11),
+            LegRecord(b"x", b"sip:x@192.0.2.3", b"", LISTENER, DialogState.DELETED, 0, 1),
+            LegRecord(b"to", b"sip:b@192.0.2.2", b"", LISTENER, DialogState.CONFIRMED, 0, 3, 9, 11),
         ],
     )
     dialog_record.caller.sdp = b"v=0\r\n"
@@ -150,7 +150,7 @@ def test_different_records_have_different_fingerprints(a, b):
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
         (body(version=1, dialog_id_serial_number=4, answered_ms=0), body(version=2)),
-        (body(dialog_id_serial_number=4), ended(callees=[Leg(b"to", state=5, flags=layout.LEG_FLAG_BYE_SEEN)])),
+        (body(dialog_id_serial_number=4), ended(callees=[LegRecord(b"to", state=5, flags=layout.LEG_FLAG_BYE_SEEN)])),
     ],
 )
 def test_merge_prefers_more_advanced_record(winner, loser):
@@ -161,18 +161,18 @@ def test_merge_prefers_more_advanced_record(winner, loser):
 ANSWERED, HUNG_UP = CREATED + 5_000, CREATED + 7_000
 
 
-def answered_leg(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg:
-    return Leg(b"to", b"sip:b@192.0.2.2", state=state, answered_at_ms=ANSWERED, **more)
+def answered_leg(state: DialogState = DialogState.CONFIRMED, **more: Any) -> LegRecord:
+    return LegRecord(b"to", b"sip:b@192.0.2.2", state=state, answered_at_ms=ANSWERED, **more)
 
 
-def ended_leg(flags: int = layout.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> Leg:
+def ended_leg(flags: int = layout.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> LegRecord:
     end = {"ended_at_ms": ended_ms, "end_reason": EndReason.UPSTREAM_BYE}
     return answered_leg(DialogState.DELETED, flags=flags, **end)
 
 
 @pytest.mark.parametrize("flags", [layout.LEG_FLAG_BYE_SEEN, 0])
 def test_call_end_survives_merge_with_higher_version(flags):
-    ringing = Leg(b"x", state=DialogState.EARLY)
+    ringing = LegRecord(b"x", state=DialogState.EARLY)
     live = body(version=9, callees=[ringing, answered_leg()], user_flags=7)
     over = ended(version=2, owner_node=2, callees=[ended_leg(flags)])
     both = CODEC.merge(live, over)
@@ -200,14 +200,14 @@ def test_merged_call_ends_with_its_last_callee(late):
 
 
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
-    busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
+    busy = LegRecord(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
     live = body(version=9, callees=[busy, answered_leg()])
     dialog_record = decode_dialog_record(KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()])))
     assert (dialog_record.ended_ms, dialog_record.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
 
 
 CALLEES = st.builds(
-    lambda tag, state, flags, answered, ended: Leg(
+    lambda tag, state, flags, answered, ended: LegRecord(
         tag,
         state=state,
         flags=flags,
@@ -222,7 +222,7 @@ CALLEES = st.builds(
 )
 
 
-def call_of(version: int, owner: int, callees: list[Leg]) -> bytes:
+def call_of(version: int, owner: int, callees: list[LegRecord]) -> bytes:
     states = [leg.state for leg in callees if leg.is_confirmed]
     answered = min((leg.answered_at_ms for leg in callees if leg.answered_at_ms), default=0)
     state = max(states, default=DialogState.DELETED if answered else DialogState.EARLY)
@@ -311,11 +311,11 @@ def test_ack_survives_merge():
     assert (dialog_record.state, dialog_record.callees[0].state) == (DialogState.CONFIRMED, DialogState.CONFIRMED)
 
 
-@pytest.mark.parametrize("known_legs", [[Leg(b"to", state=DialogState.EARLY)], []])
+@pytest.mark.parametrize("known_legs", [[LegRecord(b"to", state=DialogState.EARLY)], []])
 def test_bye_that_overtakes_2xx_survives_merge(known_legs):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
-    hung_up = Leg(b"to", state=DialogState.EARLY, flags=layout.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
+    hung_up = LegRecord(b"to", state=DialogState.EARLY, flags=layout.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
     both = CODEC.merge(body(version=9, callees=known_legs, **ringing), body(version=2, callees=[hung_up], **ringing))
     dialog_record = decode_dialog_record(KEY, both)
@@ -329,8 +329,10 @@ def test_bye_that_overtakes_2xx_survives_merge(known_legs):
 @pytest.mark.parametrize("others", [15, 16])
 def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     routing = b"sip:b@h", b"<sip:p;lr>", LISTENER
-    leg = Leg(b"to", *routing, DialogState.EARLY, layout.LEG_FLAG_BYE_SEEN, destination=b"d:1", nat_address=b"r:1")
-    ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
+    leg = LegRecord(
+        b"to", *routing, DialogState.EARLY, layout.LEG_FLAG_BYE_SEEN, destination=b"d:1", nat_address=b"r:1"
+    )
+    ringing = [LegRecord(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
     both = CODEC.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
     assert decode_dialog_record(KEY, both).callees == [*ringing, leg][:16]
@@ -346,7 +348,7 @@ def test_2xx_after_end_of_call_survives_merge():
     late_answer = replace(answered_leg(), answered_at_ms=HUNG_UP + 1)
     live = body(version=9, callees=[late_answer])
     assert CODEC.merge(live, ended(version=2, callees=[ended_leg(0)])) is live
-    other = Leg(b"y", state=DialogState.CONFIRMED, answered_at_ms=HUNG_UP + 1)
+    other = LegRecord(b"y", state=DialogState.CONFIRMED, answered_at_ms=HUNG_UP + 1)
     live = body(version=9, callees=[ended_leg(), other])
     assert CODEC.merge(live, ended(version=2, callees=[ended_leg()])) is live
 
@@ -368,7 +370,7 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert left.flags == layout.FLAG_CANCEL_CROSSED_2XX | layout.FLAG_CDR_WRITE_STARTED | layout.FLAG_CDR_WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == layout.NO_DEADLINE
-    hung_up = Leg(b"to", state=DialogState.DELETED, flags=layout.LEG_FLAG_BYE_SEEN)
+    hung_up = LegRecord(b"to", state=DialogState.DELETED, flags=layout.LEG_FLAG_BYE_SEEN)
     assert CODEC.merge(tombstone, ended(callees=[hung_up])) is tombstone
 
 
@@ -411,9 +413,9 @@ def leg_with(**more: Any) -> bytes:
         body(profiles=[(b"n" * 32, b"")]),
         body(profiles=[(b"n", b"%d" % number) for number in range(9)]),
         body(variables={b"%d" % number: b"x" * 1_000 for number in range(9)}),
-        body(callees=[Leg(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
-        body(caller=Leg(b"from", b"sip:a@b>\r\n")),
-        body(caller=Leg(sdp=b"x" * (bounds.MAX_DIALOG_SDP_BYTES + 1))),
+        body(callees=[LegRecord(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
+        body(caller=LegRecord(b"from", b"sip:a@b>\r\n")),
+        body(caller=LegRecord(sdp=b"x" * (bounds.MAX_DIALOG_SDP_BYTES + 1))),
         corrupt_body(layout.PROFILE_COUNT_OFFSET, 1),
         corrupt_body(layout.STATE_OFFSET, 6),
         corrupt_body(
@@ -446,7 +448,7 @@ def test_record_with_maximum_values_is_accepted():
         ("cseq", "caller_cseq", "proxy_cseq_to_callee", "previous_cseq_offset_to_caller"), 2**31 - 1
     )
     times = {"answered_at_ms": last, "ended_at_ms": last, "end_reason": max(EndReason)}
-    leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
+    leg = LegRecord(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
     largest = ended(
         created_ms=last,
         invite_cseq=2**31 - 1,
@@ -455,7 +457,7 @@ def test_record_with_maximum_values_is_accepted():
         source=b"s" * 64,
         variables={b"n" * 255: b"v" * 3_841},
         profiles=[(b"n" * 31, b"%096d" % number) for number in range(8)],
-        caller=Leg(b"from", **sides),
+        caller=LegRecord(b"from", **sides),
         callees=[replace(leg, **times)] * 16,
     )
     assert CODEC.is_valid_body(largest)
@@ -475,8 +477,8 @@ def test_unterminated_lists_are_rejected():
 
 
 def test_leg_overlapping_optional_fields_of_another_is_rejected():
-    first = Leg(b"x", unknown_optional_fields=[(b"colour", b"red")])
-    whole = bytearray(body(callees=[first, Leg(b"to")]))
+    first = LegRecord(b"x", unknown_optional_fields=[(b"colour", b"red")])
+    whole = bytearray(body(callees=[first, LegRecord(b"to")]))
     assert CODEC.is_valid_body(bytes(whole))
     whole[layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STRINGS_OFFSET] -= 1
     assert not CODEC.is_valid_body(bytes(whole))

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.opensips_fields import (
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
     encode_opensips_name_value_pairs,
@@ -66,10 +66,10 @@ def confirmed_record(**more: Any) -> DialogRecord:
         to_uri=b"sip:bob@example.com",
         variables={b"account": b"1#7|\\", b"": b"\0"},
         profiles=[(b"caller", b"alice"), (b"all", b"")],
-        caller=Leg(b"from", b"sip:a@192.0.2.1", b"<sip:p1;lr>, <sip:p2;lr>", LISTENER),
+        caller=LegRecord(b"from", b"sip:a@192.0.2.1", b"<sip:p1;lr>, <sip:p2;lr>", LISTENER),
         callees=[
-            Leg(b"late", b"sip:c@192.0.2.3", b"", LISTENER, DialogState.DELETED),
-            Leg(b"to", b"sip:b@192.0.2.2", b"", LISTENER, DialogState.CONFIRMED, 0, 3, 9, 11, 4),
+            LegRecord(b"late", b"sip:c@192.0.2.3", b"", LISTENER, DialogState.DELETED),
+            LegRecord(b"to", b"sip:b@192.0.2.2", b"", LISTENER, DialogState.CONFIRMED, 0, 3, 9, 11, 4),
         ],
     )
     dialog_record.caller.state = dialog_record.state
@@ -101,9 +101,13 @@ def test_columns_match_opensips_schema():
     assert {confirmed_record(dialog_id_serial_number=n).db_id >> 32 for n in range(9)} == {
         opensips_hash(b"call@host") & 4_095
     }
-    silent = confirmed_record(profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)])
+    silent = confirmed_record(
+        profiles=[], caller=LegRecord(b"from", socket=LISTENER), callees=[LegRecord(b"to", socket=LISTENER)]
+    )
     assert "" not in dialog_record_to_sql_row(silent).values(), "missing values are NULL"
-    ringing = confirmed_record(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)])
+    ringing = confirmed_record(
+        callees=[LegRecord(b"first", socket=b"192.0.2.8:5070"), LegRecord(b"second", socket=LISTENER)]
+    )
     assert dialog_record_to_sql_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
@@ -114,7 +118,7 @@ def test_long_text_is_truncated_to_column_width():
     assert row["from_uri"] == "\ufffd" + "x" * 254
     assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", "the SDP of the callee that answered"
     long = b"x" * 400
-    sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
+    sides = {"caller": LegRecord(long, long, long), "callees": [LegRecord(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
     row = dialog_record_to_sql_row(
         confirmed_record(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names)
@@ -395,12 +399,12 @@ def test_preserved_opensips_values_may_be_malformed(number):
 
 def test_vars_never_exceeds_column_size():
     record = confirmed_record(key=b"c" * 255 + b"\0from", variables={b"n": b"v" * 4_000})
-    record.callees = [Leg(b"t%d" % n, sdp=b"s" * 4_096) for n in range(10)]
+    record.callees = [LegRecord(b"t%d" % n, sdp=b"s" * 4_096) for n in range(10)]
     record.flags, record.caller.sdp = 0, b"s" * 2_000
     for size in range(0, 4_096, 100):
         record.callees[0].sdp = b"s" * size
         assert len(dialog_record_to_sql_row(record)["vars"]) <= MAX_VARS_COLUMN_BYTES
-    assert round_trip(record).callees == [Leg(b"t0")], "only the first early leg is kept"
+    assert round_trip(record).callees == [LegRecord(b"t0")], "only the first early leg is kept"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
         record.transfer_state = b"p" * size
@@ -412,7 +416,7 @@ def test_vars_never_exceeds_column_size():
 def test_large_call_is_stored_without_sdp():
     record = confirmed_record()
     record.callees = [
-        Leg(b"t%d" % n, b"sip:x", b"", b"", state=DialogState.CONFIRMED, sdp=b"s" * 4_096)
+        LegRecord(b"t%d" % n, b"sip:x", b"", b"", state=DialogState.CONFIRMED, sdp=b"s" * 4_096)
         for n in range(bounds.MAX_DIALOG_LEGS)
     ]
     record.callees[0].state = DialogState.EARLY

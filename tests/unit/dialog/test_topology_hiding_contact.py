@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
@@ -86,7 +86,7 @@ def test_cseq_offset_is_tracked_per_direction():
 @pytest.mark.parametrize(("generated", "used"), [(0, 69), (5, 0)])
 def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
-    record = DialogRecord(b"x\0a", callees=[Leg(b"b", proxy_cseq_to_caller=generated)])
+    record = DialogRecord(b"x\0a", callees=[LegRecord(b"b", proxy_cseq_to_caller=generated)])
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OUR_ROUTE)])
     caller = view_of(record).find_party(b"b", True)
     assert put_callee_cseq_offset(caller, 70)
@@ -95,7 +95,7 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
 
 
 def test_latest_response_of_callee_determines_its_route():
-    call = view_of(DialogRecord(b"x\0a", callees=[Leg(b"b")]))
+    call = view_of(DialogRecord(b"x\0a", callees=[LegRecord(b"b")]))
     for our_route in (b"<sip:early;lr>", OUR_ROUTE):
         hiding = TopologyHidingState(b"t", b"pbx", our_route)
         assert put_hiding_state(call, b"b", hiding, b"")
@@ -114,7 +114,7 @@ def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
 
 
 def test_many_early_dialogs_leave_space_in_record_for_2xx():
-    record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
+    record = DialogRecord(b"x\0a", callees=[LegRecord(b"0")])
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     call = view_of(record)
     for number in range(100):

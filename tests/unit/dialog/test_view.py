@@ -4,7 +4,7 @@ from dataclasses import fields
 
 import pytest
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.view import DialogView, Party
 from tests.support.calls.dialog_views import view_of
 
@@ -25,7 +25,7 @@ def stored_fields(view_class):
 
 @pytest.fixture
 def record():
-    return view_of(DialogRecord(b"call\0a", callees=[Leg(b"b1"), Leg(b"b2"), Leg(b"b3")])).record()
+    return view_of(DialogRecord(b"call\0a", callees=[LegRecord(b"b1"), LegRecord(b"b2"), LegRecord(b"b3")])).record()
 
 
 def assign(view, name):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.legs.local_requests import in_dialog_destination_of
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
@@ -33,7 +33,7 @@ INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 @pytest.mark.parametrize("calls", [True, False])
 @given(name=st.binary(max_size=30))
 def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
-    call = view_of(DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", callees=[Leg(b"to")]))
+    call = view_of(DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", callees=[LegRecord(b"to")]))
     part = UserRoleInCall(call, None if calls else call.callees[0])
     for shows_callers in (True, False):
         text = dialog_info_document(b"sip:" + name, 7, build_dialog_info_element(part, b"sip:" + name, shows_callers))

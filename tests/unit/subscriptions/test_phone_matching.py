@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.lookup import lookup
@@ -69,10 +69,11 @@ def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered,
     targets = dict(enumerate(lookup(table, b"101@example.com", "", 0)))
     for host in (b"192.0.2.7", b"192.0.2.9"):
         assert is_leg_to_users_device(
-            view_of(DialogRecord(b"", callees=[Leg(b"b", destination=host + called_port)])).callees[0], targets
+            view_of(DialogRecord(b"", callees=[LegRecord(b"b", destination=host + called_port)])).callees[0], targets
         )
     assert not is_leg_to_users_device(
-        view_of(DialogRecord(b"", callees=[Leg(b"b", destination=b"192.0.2.8" + called_port)])).callees[0], targets
+        view_of(DialogRecord(b"", callees=[LegRecord(b"b", destination=b"192.0.2.8" + called_port)])).callees[0],
+        targets,
     )
 
 
@@ -90,4 +91,4 @@ def test_phone_that_fails_pings_has_presence_closed(tmp_path, silent, state):
 
 def test_presence_is_on_the_phone_while_second_call_rings():
     call = DialogRecord(b"key")
-    assert "On the phone" in presence_state([], [UserRoleInCall(call, Leg(b"rings")), UserRoleInCall(call, None)])
+    assert "On the phone" in presence_state([], [UserRoleInCall(call, LegRecord(b"rings")), UserRoleInCall(call, None)])

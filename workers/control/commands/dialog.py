@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from proxy.dialog.billing.ended_call import build_call_history_entry
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.legs.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
@@ -122,7 +122,7 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
     return []
 
 
-def _format_callee(leg: Leg) -> dict[str, Any]:
+def _format_callee(leg: LegRecord) -> dict[str, Any]:
     return {
         "callee_tag": bytes_to_json_safe_str(leg.tag),
         "callee_contact": bytes_to_json_safe_str(leg.contact),
@@ -134,7 +134,7 @@ def _format_callee(leg: Leg) -> dict[str, Any]:
     }
 
 
-def _format_socket(leg: Leg) -> str:
+def _format_socket(leg: LegRecord) -> str:
     return bytes_to_json_safe_str(to_opensips_socket(leg.socket)) if leg.socket else ""
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.feature_state.bridge import CallPartyReference
 from proxy.features.b2bua.refer import ReferTarget, parse_refer_to, transferee_name_addr
 from proxy.features.uac.remote_target import update_remote_target
@@ -64,7 +64,7 @@ def test_identity_of_transferee_shown_to_target(is_caller, to, name):
     """The target sees the identity that the transferor saw, never a name of another party."""
     record = DialogRecord(b"x\0a", from_uri=b"sip:alice@example.com", to_uri=b"sip:bob@example.com")
     record.mangled_from_uri = b"sip:anonymous@example.com"
-    record.callees = [Leg(b"b")]
+    record.callees = [LegRecord(b"b")]
     assert transferee_name_addr(to, record, CallPartyReference(record.key, b"", b"b", is_caller)) == name
 
 
@@ -74,13 +74,13 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
 @pytest.mark.parametrize(
     ("side", "contact", "is_followed"),
     [
-        (Leg(b"b", contact=PRIVATE), PUBLIC, True),
-        (Leg(b"b", contact=PRIVATE), OTHER, True),
-        (Leg(b"b", contact=PUBLIC), PRIVATE, False),  # a policy may have fixed the first Contact
-        (Leg(b"b", contact=PUBLIC, route_set=b"<sip:edge.example;lr>"), PRIVATE, True),
-        (Leg(b"b", contact=PUBLIC), PUBLIC, False),
-        (Leg(b"b", contact=PUBLIC), b"", False),
-        (Leg(b"b", contact=PUBLIC), b"nonsense", False),
+        (LegRecord(b"b", contact=PRIVATE), PUBLIC, True),
+        (LegRecord(b"b", contact=PRIVATE), OTHER, True),
+        (LegRecord(b"b", contact=PUBLIC), PRIVATE, False),  # a policy may have fixed the first Contact
+        (LegRecord(b"b", contact=PUBLIC, route_set=b"<sip:edge.example;lr>"), PRIVATE, True),
+        (LegRecord(b"b", contact=PUBLIC), PUBLIC, False),
+        (LegRecord(b"b", contact=PUBLIC), b"", False),
+        (LegRecord(b"b", contact=PUBLIC), b"nonsense", False),
     ],
 )
 def test_remote_target_is_updated_only_to_reachable_contact(side, contact, is_followed):

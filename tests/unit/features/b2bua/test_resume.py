@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.layout import FLAG_CALLER_AUTHENTICATED
 from proxy.dialog.feature_state.bridge import STEP_AWAITING_TARGET_OFFER, CallPartyReference, TransferState
 from proxy.dialog.feature_state.bridged import mark_party_as_having_left, store_transfer_state
@@ -128,7 +128,7 @@ def test_unauthenticated_from_identity_is_not_billed():
 @pytest.mark.parametrize("other", [b"sip:49@carrier.example", b"sip:example.com"])
 def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
-    record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
+    record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[LegRecord(b"b")])
     party = view_of(record).find_party(b"b", is_caller)
     user = resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, [party.other, party])
     assert user.aor == b"bob@example.com"

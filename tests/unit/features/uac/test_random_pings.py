@@ -11,7 +11,7 @@ import pytest
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.legs.cseq_shift import note_received_cseq
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -44,10 +44,10 @@ class RandomCalls:
     def pick(self, usual, *others):
         return self.random.choice(others) if self.random.random() < self.oddity else usual
 
-    def leg(self, tag: bytes, host: bytes) -> Leg:
+    def leg(self, tag: bytes, host: bytes) -> LegRecord:
         pick, uri = self.pick, b"sip:" + host
         flows = (b"%b:7;transport=tcp;flow=%x" % (host, flow) for flow in (self.flow, self.flow, self.flow + 1))
-        return Leg(
+        return LegRecord(
             tag,
             pick(uri, uri + b":5070;ob", uri + b";transport=tcp", b"sip:10.0.0.1", b"sip:name.test", b"tel:1", b""),
             pick(b"", b"<%b:5080;lr>,<sip:far.test;lr>" % uri, b"<%b>" % uri, b"<sip:192.0.2.9;lr>"),

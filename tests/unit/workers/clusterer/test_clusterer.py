@@ -22,7 +22,7 @@ from proxy.cluster.link import ReplicationLinkState
 from proxy.cluster.messages import CallAndRateCountsMessage, ClusterHeartbeat, FrameKind, HelloMessage
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import RecordExpiryCutoffs
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.decoded import encode_dialog_record as encode_dialog
 from proxy.dialog.encoding.record import read_dialog_id
 from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, GATEWAY_CALLS_PROFILE, gateway_quota_key
@@ -586,7 +586,7 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
     context.config = context.config.model_copy(update={"dialog": DialogSettings(**dialog)})
     calls = context.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
     members = context.tables.dialog_profiles = DialogProfileTable.create(None, 16, 16)
-    leg = Leg(state=DialogState.CONFIRMED)
+    leg = LegRecord(state=DialogState.CONFIRMED)
     call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
     call.profiles = [(GATEWAY_CALLS_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
     payload = encode_dialog(call)

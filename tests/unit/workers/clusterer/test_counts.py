@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as counter_ids
@@ -86,7 +86,7 @@ class Site:
             state=DialogState.CONFIRMED,
             owner_node=1,
             sharing_tag=tag,
-            callees=[Leg(state=DialogState.CONFIRMED)],
+            callees=[LegRecord(state=DialogState.CONFIRMED)],
         )
         payload = encode_dialog_record(record)
         self.dialogs.commit(record.key, 0, payload, 2**31, 0)

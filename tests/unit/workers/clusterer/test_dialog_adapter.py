@@ -13,7 +13,7 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout as dialog_layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.timers.sweep import DialogSweep
@@ -194,7 +194,7 @@ def test_callee_leg_is_found_after_peer_reorders_legs(pair):
 
     def reorder(call) -> bytearray:
         record = call.record()
-        record.callees.insert(0, Leg(b"other", b"sip:c@192.0.2.3", state=DialogState.DELETED))
+        record.callees.insert(0, LegRecord(b"other", b"sip:c@192.0.2.3", state=DialogState.DELETED))
         return bytearray(encode_dialog_record(record))
 
     sender = matched.sender()

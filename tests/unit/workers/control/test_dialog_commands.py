@@ -10,7 +10,7 @@ import pytest
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.feature_state.bridge import CallPartyReference, TransferState
 from proxy.dialog.feature_state.bridged import mark_party_as_having_left
@@ -70,7 +70,7 @@ class DialogCommands:
         record.owner_node, record.timeout_at, record.next_check_at = (owner, ANSWERED + 60 * number, 2**31)
         record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
-        record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
+        record.callees = [LegRecord(b"bob", b"sip:b@192.0.2.2", state=state)]
         assert self.table.commit(
             record.key, 0, encode_dialog_record(record), 2**31, packed_early_and_active_count(state)
         )
@@ -326,7 +326,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(context, lines):
     assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in logged[0]
     record = control.record(b"anna")
     assert record.state == DialogState.DELETED
-    forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
+    forked = [*record.callees, LegRecord(b"latest", b"sip:c@192.0.2.3")]
     for record.callees, logged_tag in ((forked, "latest"), ([], '""')):
         tracker.store.on_dialog_state_change(record.key, 4, encode_dialog_record(record))
         assert f" to_tag={logged_tag} " in lines[-1]

@@ -31,7 +31,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.constants import TCP, TLS
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.feature_state.bridge import ParkingState
@@ -246,12 +246,12 @@ def make_calls(context: ChildProcessContext) -> None:
         record.answered_ms = (NOW - 60) * 1_000 * (name != b"dora")
         record.ended_ms = {b"emil": NOW - 1, b"fritz": NOW - 6}.get(name, 0) * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:bob@example.com"
-        record.caller = Leg(b"", b"sip:a@192.0.2.1", b"<sip:q;lr>", b"192.0.2.10:5060", sdp=b"v=0")
+        record.caller = LegRecord(b"", b"sip:a@192.0.2.1", b"<sip:q;lr>", b"192.0.2.10:5060", sdp=b"v=0")
         listener = b"192.0.2.10:5061;transport=tls"
-        callee = Leg(b"bob", b"sip:b@192.0.2.2", b"<sip:p;lr>", listener, state, 0, 5, 2)
+        callee = LegRecord(b"bob", b"sip:b@192.0.2.2", b"<sip:p;lr>", listener, state, 0, 5, 2)
         record.callees = [callee]
         if name == b"ben":  # this call was forked to two contacts
-            record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
+            record.callees += [LegRecord(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
             callee.sdp, record.variables = b"v=1", {VARIABLE_NAME_FOR_OPENSIPS_DATA: b"of OpenSIPS"}
         if name == b"dora":
             record.caller_account = b"4930777@example.com"

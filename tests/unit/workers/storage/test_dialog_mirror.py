@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.encoding.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.encoding.rows import dialog_record_to_sql_row, read_row_version
 from proxy.dialog.states import DialogState
@@ -66,7 +66,7 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
         now + 600,
     )
     dialog_record.created_ms = dialog_record.answered_ms = (now - 900) * 1_000
-    dialog_record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_at_ms=1)]
+    dialog_record.callees = [LegRecord(b"b", b"sip:b@192.0.2.2", state=UP, answered_at_ms=1)]
     dialog_record.profiles = [(b"all", b"")]
     return dialog_record
 
@@ -171,7 +171,7 @@ def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
     trigger = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {trigger}")
     non_ascii = call()
-    non_ascii.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
+    non_ascii.callees = [LegRecord(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
     store(mirror, non_ascii), mirror.reconcile_with_database()
     assert versions(mirror) == [non_ascii.version]
 

@@ -20,7 +20,7 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import DBAPIError
 
 from loadtests.phones.wire import build_register
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.decoded import decode_dialog_record as decode_call
 from proxy.dialog.encoding.layout import FLAG_OPTIONS_PING_CALLER
 from proxy.dialog.encoding.record import dialog_key
@@ -1076,7 +1076,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
         record.created_ms = record.answered_ms = (now + started_at) * 1_000
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
         record.flags = FLAG_OPTIONS_PING_CALLER
-        record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
+        record.callees = [LegRecord(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
         storage.put(dialog_record_to_sql_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
     context.config = with_setting(context.config, "dialog", "options_ping_interval", 41)  # by a reload
     storage.play()

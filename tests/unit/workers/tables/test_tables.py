@@ -14,7 +14,7 @@ from uuid import UUID
 import pytest
 
 from loadtests.machine.ports import find_free_port
-from proxy.dialog.encoding.decoded import DialogRecord, Leg
+from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
 from proxy.dialog.encoding.decoded import encode_dialog_record as encode_dialog
 from proxy.dialog.encoding.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
@@ -314,7 +314,7 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     memberships = [(b"trunk", b"a"), (b"trunk", b""), (b"all", b""), (b"all", b"b"), (b"other", b"c")]
     tables = open_shared_tables(config, log)
     for number, state in enumerate((DialogState.CONFIRMED, DialogState.EARLY, DialogState.DELETED)):
-        key, leg = b"call%d\0a" % number, Leg(state=state)
+        key, leg = b"call%d\0a" % number, LegRecord(state=state)
         record = DialogRecord(key=key, node=7, dialog_id_serial_number=number, state=state, callees=[leg])
         record.profiles = memberships
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
