@@ -113,6 +113,7 @@ class WorkerEventLoop:
         self.background_steps: dict[object, Callable[[], bool]] = {}
         self.flood_guard: FloodGuard | None = None
         self.lease_fence: LeaseFence | None = None  # None unless a sharing tag has a virtual IP
+        self.is_awaiting_peers: Callable[[], bool] | None = None  # after a start, until it has returned False
         self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
         self.once_per_second_tasks: list[Callable[[], None]] = []
         self.next_timeout_check_at = self.next_once_per_second_run_at = 0.0  # iterations may be much more frequent
@@ -128,7 +129,7 @@ class WorkerEventLoop:
         self.max_next_sleep_s = _HEARTBEAT_INTERVAL_S  # reset after each sleep
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
         self.pending_keepalive_response_count = 0  # NAT keepalive responses not yet processed by the pinger
-        self.must_pause_briefly = False  # for more keepalive responses, or for the lease
+        self.must_pause_briefly = False  # for more keepalive responses, the lease or the peers
         self.call_id_publisher_while_draining: DrainingCallRegistry | None = None
         self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0
@@ -211,14 +212,17 @@ class WorkerEventLoop:
         return is_full
 
     def _begin_iteration(self) -> bool:
-        """Notice a stall. Return False if the worker must do nothing until its node's lease has been confirmed."""
+        """Notice a stall. Return False if the worker must do nothing yet, and leave the messages in its queues."""
         stalled_s = self.worker.now - self.last_iteration_at
         if stalled_s > _MIN_STALL_S and self.last_iteration_at > 0:
             self._on_stall(stalled_s)
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
         self.last_iteration_at = self.worker.now
-        if self.lease_fence is None or not self.lease_fence.must_wait(self.worker.now):
+        if self.is_awaiting_peers is not None and not self.is_awaiting_peers():
+            self.is_awaiting_peers = None
+        is_awaiting_lease = self.lease_fence is not None and self.lease_fence.must_wait(self.worker.now)
+        if self.is_awaiting_peers is None and not is_awaiting_lease:
             return True
         self.timers_resume_at, self.has_unread_datagrams = self.worker.now + _TIMER_DELAY_AFTER_STALL_S, False
         self.must_pause_briefly = True

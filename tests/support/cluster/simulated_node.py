@@ -434,6 +434,8 @@ class SimulatedNode:
             worker.loop.lease_fence.resumed_at or worker.loop.lease_fence.held_datagrams
         ):
             return 0.01
+        if worker.loop.is_awaiting_peers is not None:
+            return 0.01
         if worker.loop.background_steps:
             return 0.001  # about the time of a slice
         deadline = worker.transaction_layer.timers.next_deadline() or inf
