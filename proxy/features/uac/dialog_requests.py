@@ -46,6 +46,7 @@ from proxy.dialog.timers.session_timers import restart_session_timer, session_ti
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.failover.ownership import may_anycast_peer_have_all_traffic
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.move_state import is_reinviting
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
@@ -126,7 +127,8 @@ class InDialogSender(ByeSender):
             for observer in self.observers:
                 observer.on_step_due(dialog)
         elif dialog.next_check_at <= self.worker.wall:
-            if not is_hanging_up:
+            # A ping would skip CSeq numbers, so that the parties would reject the serving peer's requests.
+            if not (is_hanging_up or may_anycast_peer_have_all_traffic(dialog)):
                 self._send_due_pings(dialog)
         elif not dialog.bridge_state and self.tracker.store.is_split_brain():
             self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final, NamedTuple
 
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.store import DialogStore
 
 
@@ -49,3 +50,12 @@ def find_ownership_rule(store: DialogStore, own_pid: int, owner_node: int, owner
         is_adopted = store.cluster is not None and store.cluster.has_adopted(owner_node)
         owner = Owner.FAILED_PEER if is_adopted or store.has_lost_peer() else Owner.PEER
     return _RULES[store.rules.is_anycast_cluster, owner]
+
+
+def may_anycast_peer_have_all_traffic(dialog: Dialog) -> bool:
+    """Return True if a call began on an anycast peer, and this node has received nothing since it lost that peer.
+
+    The peer may be serving the call behind a broken link, so this node must not change the call's course.
+    """
+    store = dialog.store
+    return store.rules.is_anycast_cluster and dialog.node != store.rules.node_id and store.is_isolated()

@@ -26,6 +26,7 @@ from math import inf
 from typing import Final
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
+from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_proxy_request
@@ -47,7 +48,11 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.failover.failed_calls import iter_recent_failures, resend_last_messages
 from proxy.features.dialog_tracking.failover.limit_recheck import SplitBrainCallProber
 from proxy.features.dialog_tracking.failover.lost_ringing import RingingRecovery
-from proxy.features.dialog_tracking.failover.ownership import OwnershipRule, find_ownership_rule
+from proxy.features.dialog_tracking.failover.ownership import (
+    OwnershipRule,
+    find_ownership_rule,
+    may_anycast_peer_have_all_traffic,
+)
 from proxy.features.dialog_tracking.failover.replay import MIN_RESPONSE_TIMEOUT_S, InviteRecoveryAfterTakeover
 from proxy.features.dialog_tracking.failover.ring_timeout import (
     RingTimeoutVerifier,
@@ -159,21 +164,27 @@ class CallSetupFailover:
         if fork.is_in_dialog:
             return self._has_reinvite_failed_without_virtual_ip(fork)
         dialog = fork.forwarding.dialog
-        # anycast nodes decide by where the responses arrive; see `are_responses_routed_to_anycast_peer`
-        if dialog is None or self.dialog_store.rules.is_anycast_cluster:
+        if dialog is None:
             return False
-        if self._is_handled_by_other_worker(fork, dialog):
+        if self.dialog_store.rules.is_anycast_cluster:  # see also `are_responses_routed_to_anycast_peer`
+            open_states = {branch.state for branch in fork.branches} - {FINAL_RESPONSE_RECEIVED}
+            must_wait = open_states == {CALLING} and may_anycast_peer_have_all_traffic(dialog)
+        elif self._is_handled_by_other_worker(fork, dialog):
             return True
-        must_wait = False
-        if self._may_peer_receive_call_messages(dialog):
-            is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
-            must_wait = not (is_ringing and dialog.key in self.keys_of_calls_resumed_as_probe)
-        if not must_wait and self._is_awaiting_peer_resync():
-            must_wait = dialog.created_ms < self.outage_ended_at_unix_ms
+        else:
+            must_wait = self._may_responses_be_lost(fork, dialog)
         if not (must_wait and self._stored_invite_if_resumable_here(dialog)):
             return False
         self.dialog_keys_to_resume.add(dialog.key)
         return True
+
+    def _may_responses_be_lost(self, fork: Fork, dialog: Dialog) -> bool:
+        """Return True if a call's responses may be going to an unreachable peer, or did so until a moment ago."""
+        is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
+        is_probe_answered = is_ringing and dialog.key in self.keys_of_calls_resumed_as_probe
+        if self._may_peer_receive_call_messages(dialog) and not is_probe_answered:
+            return True
+        return self._is_awaiting_peer_resync() and dialog.created_ms < self.outage_ended_at_unix_ms
 
     def _has_reinvite_failed_without_virtual_ip(self, fork: Fork) -> bool:
         """Return True if a re-INVITE could not be sent because the address has left. An earlier copy may have arrived.
