@@ -352,9 +352,12 @@ def _copy_ended_by_failure_response(
     """Return a copy of a dialog record, ended by a failure response that another node forwarded.
 
     `unmatched` is that response. The result is None if the call was answered or is already known to
-    have ended.
+    have ended. It is also None for this server's own INVITE to a transfer target, because no caller has got the
+    response, and the server may have tried again with credentials or another gateway.
     """
     flags = get_u32(payload, layout.FLAGS_OFFSET)
+    if flags & layout.FLAG_HAS_BRIDGE_STATE:
+        return None
     may_be_ended = payload[layout.STATE_OFFSET] != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
     if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
@@ -428,14 +431,27 @@ def _copy_with_leg_marked_answered(
     This node did not see the 2xx, but the ACK or BYE `unmatched` proves that there was one. The leg
     is marked even if this node has already ended it.
     """
-    draft, answered_ms = bytearray(payload), get_u64(payload, layout.ANSWERED_MS_OFFSET)
+    is_ack = unmatched.dialog_event == DialogEvent.ACK
+    is_first_answer = is_ack and unmatched.time_ms < get_u64(payload, layout.ANSWERED_MS_OFFSET)
+    if is_first_answer:
+        payload = _copy_without_route_of_later_answer(payload)
+    draft = bytearray(payload)
     # the leg's BYE is applied again
     if payload[leg_offset + layout.LEG_STATE_OFFSET] == DialogState.DELETED:
         draft[leg_offset + layout.LEG_FLAGS_OFFSET] &= ~layout.LEG_FLAG_BYE_SEEN
-    is_ack = unmatched.dialog_event == DialogEvent.ACK
-    if is_ack and unmatched.time_ms < answered_ms:
+    if is_first_answer:
         put_u64(draft, layout.ANSWERED_MS_OFFSET, unmatched.time_ms)
     return mark_leg_answered_without_2xx(bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack)
+
+
+def _copy_without_route_of_later_answer(payload: bytes) -> bytes:
+    """Remove the last gateway and its number from a record, if a gateway such as voicemail has answered the call."""
+    call = DialogView(b"", payload)
+    if not any(callee.answered_at_ms and callee.is_gateway() for callee in call.callees):
+        return payload
+    call.gateways_tried = call.gateways_tried.rpartition(b" ")[0]
+    call.outgoing_called_number = b""
+    return call.encoded_record
 
 
 def _is_message_older_than(

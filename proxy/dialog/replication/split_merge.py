@@ -91,8 +91,12 @@ def with_observed_end(winner: bytes, loser: bytes) -> bytes:
     for tag, leg in _find_answered_legs(winner).items():
         is_last = get_u64(winner, leg + layout.LEG_ENDED_MS_OFFSET) == get_u64(winner, layout.ENDED_MS_OFFSET)
         other = find_leg_offset(loser, tag)
-        if is_last and other >= 0 and (bye_ms := _read_bye_ms(loser, other)):
-            return _with_bye(winner, leg, bye_ms, get_u16(loser, other + layout.LEG_END_REASON_OFFSET))
+        if not is_last or other < 0:
+            continue
+        ended_ms = get_u64(loser, other + layout.LEG_ENDED_MS_OFFSET)
+        # A BYE of the loser's node itself, as at the end of a bridged call, shows only that the call lasted until then.
+        if _read_bye_ms(loser, other) or ended_ms > get_u64(winner, layout.ENDED_MS_OFFSET):
+            return _with_bye(winner, leg, ended_ms, get_u16(loser, other + layout.LEG_END_REASON_OFFSET))
     return winner
 
 

@@ -18,9 +18,11 @@ from proxy.dialog.encoding.layout import (
     FLAG_HAS_BRIDGE_STATE,
     FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
     FLAGS_OFFSET,
+    LEG_COUNT_OFFSET,
+    SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
-from proxy.dialog.encoding.record import is_record_well_formed
+from proxy.dialog.encoding.record import is_record_well_formed, read_dialog_string
 from proxy.dialog.replication.call_identity import MAX_START_DIFFERENCE_MS
 from proxy.dialog.replication.deferred_messages import (
     MAX_DIALOG_TABLE_FILL_FRACTION,
@@ -181,20 +183,29 @@ class DialogSweep:
     def _must_delay_cdr_for_peer(self, encoded_dialog: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may know more about the call.
 
-        The CDR waits in three cases:
+        The CDR waits in four cases:
 
         - The call's answer or end was inferred, not seen in a SIP message.
         - The call has failed, but a peer may still record it as ringing. That peer could yet
           receive a retransmission of the failure response.
         - A split brain was seen, so the peer has been handling calls too.
+        - Several callees have rung, and one of them may have answered while the peer had the virtual IP.
         """
         is_uncertain = self._has_seen_split_brain or is_answer_or_hang_up_inferred(encoded_dialog)
         if not is_uncertain and self._sweeps_since_peer_sync < _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             is_uncertain = self._peer_sync_times.may_peer_consider_call_ringing(
                 encoded_dialog, self.dialog_tracker.store.rules
-            )
+            ) or self._may_peer_have_other_answer(encoded_dialog)
         is_finalized = get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         return is_uncertain and not is_finalized and self.is_waiting_for_peers
+
+    def _may_peer_have_other_answer(self, encoded_dialog: bytes) -> bool:
+        """Return True if a call has several legs, and this node has not served its sharing tag for the whole call."""
+        store = self.dialog_tracker.store
+        if encoded_dialog[LEG_COUNT_OFFSET] < 2 or not store.may_lack_peer_changes():
+            return False
+        tag = read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
+        return bool(tag) and not store.may_trust_silence(tag, read_created_ms(encoded_dialog))
 
     @property
     def is_dialog_table_nearly_full(self) -> bool:

@@ -51,10 +51,6 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
     assert totals["excused_calls"] < totals["calls"] / 20
 
 
-SERVES_BEFORE_SYNC = "a restarted anycast node handles calls before it has its peer's latest changes"
-ADOPTS_WITHOUT_TRAFFIC = "an anycast node without traffic acts for a peer that is still serving"
-
-
 class KnownViolation(Exception):
     """A seed still has the violation for which it is listed."""
 
@@ -80,21 +76,14 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("320121", ""),
         ("320441", ""),
         ("320492", ""),
+        ("320144 320601 320855 320879 321068", ""),  # a restarted anycast node
+        ("320576", ""),
+        ("321149", ""),
         known_failure(
             "310345 --faults=links",
             "another request had this branch",
             "a new node cannot tell that its peer has forwarded a BYE, and gives the retransmission a higher CSeq",
         ),
-        known_failure("320144", "answered by box", SERVES_BEFORE_SYNC),
-        known_failure("320601", "the BYE of the caller got 481", SERVES_BEFORE_SYNC),
-        known_failure("320855", "answered by box", SERVES_BEFORE_SYNC),
-        known_failure("320879", "the caller got 200 instead of 487", SERVES_BEFORE_SYNC),
-        known_failure("320670", "left ringing", ADOPTS_WITHOUT_TRAFFIC),
-        known_failure("320672", "the transferee was never connected", ADOPTS_WITHOUT_TRAFFIC),
-        known_failure("321068", "REGISTER got 401", "not yet diagnosed; it follows the crash of an anycast node"),
-        known_failure("320576", "CDR wrong", "not yet diagnosed; the address moves to an outdated standby"),
-        known_failure("321149", "CDR wrong", "not yet diagnosed; a transferred call ends while the link is down"),
-        known_failure("321009", "CDR wrong", "both anycast nodes have a record of a transfer's INVITE after a split"),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
@@ -102,6 +91,34 @@ def test_seed_that_has_failed(simulate, arguments, violation):
     if violation and violation in result.stdout:
         raise KnownViolation(result.stdout)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+SERVES_AT_ONCE = "from workers.udp import request_recovery; request_recovery._MAX_ANYCAST_START_DELAY_S = -1"
+FAILS_OVER_WITHOUT_TRAFFIC = """from proxy.features.dialog_tracking.failover import takeover
+takeover.may_anycast_peer_have_all_traffic = lambda _: False"""
+
+
+@pytest.mark.parametrize(
+    ("seed", "before"),
+    [
+        pytest.param("320670", FAILS_OVER_WITHOUT_TRAFFIC, id="an INVITE is not retransmitted after its CANCEL"),
+        pytest.param("320672", "", id="a node without traffic does not ping its peer's call"),
+        pytest.param("321009", "", id="a challenge that the peer has seen does not end a transfer"),
+    ],
+)
+def test_split_anycast_pair(simulate, seed, before):
+    """These seeds meet their race only with the timing of nodes that serve as soon as they have started."""
+    result = simulate(seed, before=f"{SERVES_AT_ONCE}\n{before}")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("before", "is_called"), [("", False), (FAILS_OVER_WITHOUT_TRAFFIC, True)], ids=["guard", "control"]
+)
+def test_anycast_node_without_traffic_does_not_call_the_next_carrier(simulate, before, is_called):
+    result = simulate("320670", "--trace", before=f"{SERVES_AT_ONCE}\n{before}")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert ("node 2 | south gets INVITE" in result.stdout) == is_called
 
 
 FAULTS_WITH_EXCUSES = ("kill", "split", "stranded", "active-lossy", "switch-reboot", "relay-stall")
