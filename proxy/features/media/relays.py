@@ -231,9 +231,12 @@ class MediaRelayClient(TimerOwner):
     def set_relay_health(self, relay_name: str, is_down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
         member = self.relays_by_name.get(relay_name)
-        if member is None or self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) == is_down:
+        if member is None:
             return
-        if health.set_gateway_health(
+        if self.relay_health_table.read_u32(member.state_table_row, IS_DOWN_FIELD) == is_down:
+            if is_down:  # the pings show when it is back, so no call has to wait for its timeout
+                health.postpone_next_probe_call(self.relay_health_table, member.state_table_row, self.worker.wall_ms)
+        elif health.set_gateway_health(
             self.relay_health_table, member.state_table_row, is_down, b"silent", self.worker.wall_ms
         ):
             event = "media relay is down" if is_down else "media relay is up again"

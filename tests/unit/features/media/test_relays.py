@@ -18,7 +18,6 @@ from proxy.features.media.relays import (
 )
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.shm.gateway_table import NEXT_TRIAL_CALL_AT_FIELD
 from tests.support.features.fake_media_relay import MediaProxy, anchoring, port_in, sdp
 from tests.support.features.media_call import Call
 
@@ -36,16 +35,17 @@ def hang_up(call: Call) -> None:
     call.reply(call.bob, 200, "BYE")
 
 
-def test_marking_relay_down_again_keeps_its_retry_time(call):
-    """Otherwise no trial call would ever test whether the relay is back up."""
-    relay_client, table = (call.proxy.world.worker.features[MediaAnchor].relay_client, call.proxy.table)
-    member = relay_client.relays_by_name[call.relay.name]
-    relay_client.set_relay_health(member.name, True)
-    retry = table.read_u64(member.state_table_row, NEXT_TRIAL_CALL_AT_FIELD)
-    assert retry > call.proxy.world.worker.wall_ms
-    call.proxy.wait(5)
-    relay_client.set_relay_health(member.name, True)
-    assert table.read_u64(member.state_table_row, NEXT_TRIAL_CALL_AT_FIELD) == retry
+def test_relay_that_stays_down_gets_no_trial_calls(call):
+    worker, table = call.proxy.world.worker, call.proxy.table
+    relay_client, call.relay.is_unresponsive = worker.features[MediaAnchor].relay_client, True
+    row = relay_client.relays_by_name[call.relay.name].state_table_row
+    relay_client.set_relay_health(call.relay.name, True)
+    for _ in range(40):
+        relay_client.tick(), call.proxy.wait(1)
+        assert not table.is_gateway_available(row, worker.wall_ms)
+    call.relay.is_unresponsive = False
+    relay_client.tick(), call.proxy.wait(1)
+    assert table.is_gateway_available(row, worker.wall_ms)
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
