@@ -22,7 +22,7 @@
 
 enum { EXPIRES_S = 3600, RING_MS = 5000, TALK_MS = 180000, TALK_SPREAD_MS = 15000, T1_MS = 500, TIMEOUT_MS = 32000 };
 enum { MIN_CRLF_MS = 95000, MAX_CRLF_MS = 120000 }; /* RFC 5626 4.4.1 */
-enum { BOOTING_AT_ONCE = 64, OPERATIONS = 1 << 17, PACKETS_AFTER_MOVE = 6 };
+enum { BOOTING_AT_ONCE = 64, OPERATIONS = 1 << 17, PACKETS_FOR_AUDIO_CHECK = 6 };
 enum { PHONE_STRIDE = 7919 }; /* a prime, so that all phones take turns */
 enum method { REGISTER, INVITE, BYE };
 static const char *METHODS[] = {"REGISTER", "INVITE", "BYE"};
@@ -33,6 +33,7 @@ static struct { const char *prefix, *external_prefix, *password; int phones, por
 static struct { long registered, answered, acks, ended, keepalives, pings, reinvites, resent, failed; } counters;
 static struct histogram invite_delay; /* through the server, from UDP to UDP, since the last report */
 static int booted_phones;
+static long switched_at_ms; /* to the standby */
 
 /* A registration or a call. `serial` identifies its current request, and is 0 while the slot is free. */
 static struct operation {
@@ -102,7 +103,10 @@ static void on_rtp_timer(const struct timer *t) {
     static int fd;
     struct sockaddr_in relay = {.sin_family = AF_INET, .sin_port = htons((uint16_t)t->subject)};
     if (!fd) fd = socket(AF_INET, SOCK_DGRAM, 0);
-    if (inet_aton(t->text, &relay.sin_addr)) sendto(fd, packet, sizeof packet, 0, (struct sockaddr *)&relay, sizeof relay);
+    /* The standby checks the audio of the calls that were ringing when it took over. */
+    int count = switched_at_ms && clock_ms < switched_at_ms + 2 * RING_MS ? PACKETS_FOR_AUDIO_CHECK : 1;
+    while (count-- && inet_aton(t->text, &relay.sin_addr))
+        sendto(fd, packet, sizeof packet, 0, (struct sockaddr *)&relay, sizeof relay);
 }
 
 /* Schedule a packet to the address in a message's SDP. Return 0 unless that is a media relay. */
@@ -266,7 +270,7 @@ static void on_invite(int party, const char *invite, double arrived_at) {
 static void on_reinvite(int party, const char *invite) {
     counters.reinvites++;
     respond(party, invite, "200 OK", 0);
-    for (int i = 1; i <= PACKETS_AFTER_MOVE; i++) send_rtp_after(round_trip_ms(party) + 20 * i, invite);
+    for (int i = 1; i <= PACKETS_FOR_AUDIO_CHECK; i++) send_rtp_after(round_trip_ms(party) + 20 * i, invite);
 }
 
 static int has_to_tag(const char *request) {
@@ -359,7 +363,10 @@ int main(int argc, char **argv) {
     for (int is_day = 0;;) {
         int command = sigtimedwait(&commands, NULL, &(struct timespec){0, 900000});
         if (command == SIGUSR1) report();
-        if (command == SIGHUP) udp_server.sin_port = htons((uint16_t)(ntohs(udp_server.sin_port) + 1));
+        if (command == SIGHUP) {
+            udp_server.sin_port = htons((uint16_t)(ntohs(udp_server.sin_port) + 1));
+            switched_at_ms = clock_ms;
+        }
         is_day |= command == SIGUSR2;
         poll_network();
         boot_phones();

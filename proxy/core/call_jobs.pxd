@@ -19,12 +19,12 @@ cdef class CallJob:
 @cython.final
 cdef class JobRunner:
     cdef readonly TimerHeap timers
-    cdef public object call_soon
+    cdef public object call_soon, read_queue_delay_s
     cdef object _worker, _awaiting_since
     cdef list _queues
     cdef Py_ssize_t _queued_count
     cdef bint _is_slice_requested
-    cdef double _slice_requested_at
+    cdef double _slice_requested_at, _peak_queue_delay_s, _queue_delay_read_at
     cdef Timer _retry_timer
     cdef enqueue(self, CallJob job)
     cdef on_awaiting_response(self, CallJob job)
@@ -34,3 +34,4 @@ cdef class JobRunner:
     cpdef _run_slice(self)
     cdef CallJob _find_next_job(self)
     cdef bint _is_saturated(self) except -1
+    cdef double _update_queue_delay(self) except -1

@@ -22,6 +22,9 @@ from proxy.transaction.timer_heap import Timer, TimerHeap
 # The responses for these jobs queue up in front of new calls. A job that waits longer for a slow peer stops counting.
 _MAX_JOBS_AWAITING_RESPONSES: Final = 24
 _RESPONSE_TIME_S: Final = 0.25
+# A worker whose messages have lately waited this long halves that limit. Otherwise its jobs would overload it.
+_QUEUE_DELAY_FOR_HALF_LIMIT_S: Final = 0.025
+_QUEUE_DELAY_DECAY: Final = 0.25  # in seconds per second
 # A slice has one step, and one more for each such time that the event loop has taken since the previous slice.
 _LOOP_TIME_PER_STEP_S: Final = 0.002
 _MAX_STEPS_PER_SLICE: Final = 16
@@ -182,6 +185,9 @@ class JobRunner:
         self._retry_timer: Timer | None = None
         # Has its argument called once, soon. An event loop replaces this with a way that does not sleep first.
         self.call_soon: Callable[[Callable[[], bool]], object] = self._call_by_timer
+        self.read_queue_delay_s: Callable[[], float] = float  # how late the worker handles its messages; by default 0
+        self._peak_queue_delay_s = 0.0
+        self._queue_delay_read_at = 0.0
 
     @property
     def has_backlog(self) -> bool:
@@ -252,8 +258,17 @@ class JobRunner:
 
     def _is_saturated(self) -> bool:
         awaiting = self._awaiting_since
-        while len(awaiting) >= _MAX_JOBS_AWAITING_RESPONSES:
+        limit = _MAX_JOBS_AWAITING_RESPONSES / (1 + self._update_queue_delay() / _QUEUE_DELAY_FOR_HALF_LIMIT_S)
+        while len(awaiting) >= limit:
             if self._worker.now < next(iter(awaiting.values())) + _RESPONSE_TIME_S:
                 return True
             awaiting.popitem(last=False)
         return False
+
+    def _update_queue_delay(self) -> float:
+        """Return the recent peak of the worker's queue delay, which varies widely from one iteration to the next."""
+        now = self._worker.now
+        decayed_s = self._peak_queue_delay_s - (now - self._queue_delay_read_at) * _QUEUE_DELAY_DECAY
+        self._peak_queue_delay_s = max(decayed_s, min(self.read_queue_delay_s(), _RESPONSE_TIME_S))
+        self._queue_delay_read_at = now
+        return self._peak_queue_delay_s

@@ -32,6 +32,7 @@ _FEW_CALLS: Final = 100
 _RECHECK_INTERVAL_S: Final = 60.0  # between two rounds through the table
 _LOSSES_FOR_FULL_CHECK: Final = 3  # within a sample interval; rtpengine also drops single sessions that carry no RTP
 _FULL_CHECK_INTERVAL_S: Final = 2.0
+_FULL_CHECK_CALLS_PER_S: Final = 4_000  # lengthens that interval for a large table, which the check reads whole
 _FAILURE_COUNTERS: Final = (MEDIA_MOVES_STARTED, MEDIA_RELAY_TIMEOUTS)
 _CHECKS_PER_TICK: Final = 500
 _FAILED_RELAY_MEMORY_S: Final = 60.0
@@ -79,7 +80,8 @@ class MediaWatch:
         if wall_ms < self._noticed_at_ms + _FAILURE_WINDOW_MS:
             since_ms = min(since_ms, self._failed_at_ms or since_ms)
         if self._needs_full_check and not self._queue and now >= self._full_check_at:
-            self._needs_full_check, self._full_check_at = False, now + _FULL_CHECK_INTERVAL_S
+            scan_s = self._tracker.store.table.approximate_count / _FULL_CHECK_CALLS_PER_S
+            self._needs_full_check, self._full_check_at = False, now + max(_FULL_CHECK_INTERVAL_S, scan_s)
             self._start_full_check(now)
         elif self._recent_losses:
             self._queue_calls_of_failed_relays(now)

@@ -465,6 +465,7 @@ class UdpWorker:
             handlers = self.worker_context.internal_message_handlers
             runner = self.worker_context.features[JobRunner]
             runner.call_soon = partial(self.loop.background_steps.__setitem__, runner)
+            runner.read_queue_delay_s = lambda: self.loop.queue_delay_ns / 1e9
             arguments = self.loop.proxy_core, tracker.store.table, handlers[InternalMessage.DIALOG_TIMER_EXPIRED]
             handlers[InternalMessage.DIALOG_TIMER_EXPIRED] = UrgentDialogs(*arguments).add
             handlers[InternalMessage.ROUTINE_DIALOGS_DUE] = RoutineDialogs(*arguments).add_encoded

@@ -128,7 +128,7 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__, phones=100_000, rate=200.0, ramp=90.0, seconds=(40, "watched after the fault")
+        __doc__, phones=100_000, rate=200.0, ramp=180.0, seconds=(60, "watched after the fault")
     )
     parser.add_argument("--fault", choices=("relay", "node"), required=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped

@@ -6,7 +6,7 @@ import weakref
 import pytest
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.core.call_jobs import CallJob
+from proxy.core.call_jobs import CallJob, JobRunner
 from proxy.core.job_priority import Priority
 from tests.support.workers.job_loop import JobLoop
 
@@ -77,6 +77,19 @@ def test_jobs_wait_while_many_await_responses_but_not_for_slow_peers():
     loop.run(0.01)
     assert sum(bool(job.steps) for job in jobs) == 25
     loop.run(0.5)
+    assert all(job.steps for job in jobs)
+
+
+@pytest.mark.parametrize(("delay_s", "started"), [(0, 24), (0.025, 12), (0.1, 5), (60, 3)])
+def test_worker_that_is_behind_with_its_messages_starts_fewer_jobs(delay_s, started):
+    loop = JobLoop()
+    runner = loop.features[JobRunner]
+    runner.read_queue_delay_s = lambda: delay_s
+    jobs = start_jobs(loop, 100, await_response)
+    loop.run(0.2)
+    assert sum(bool(job.steps) for job in jobs) == started
+    runner.read_queue_delay_s = lambda: 0.0
+    loop.run(2)
     assert all(job.steps for job in jobs)
 
 
