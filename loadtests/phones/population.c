@@ -21,6 +21,7 @@
 #include "sip_dialog.h"
 
 enum { EXPIRES_S = 3600, RING_MS = 5000, TALK_MS = 180000, TALK_SPREAD_MS = 15000, T1_MS = 500, TIMEOUT_MS = 32000 };
+enum { ANSWER_REPEAT_MS = 3 * T1_MS }; /* the second retransmission */
 enum { MIN_CRLF_MS = 95000, MAX_CRLF_MS = 120000 }; /* RFC 5626 4.4.1 */
 enum { BOOTING_AT_ONCE = 64, OPERATIONS = 1 << 17, PACKETS_FOR_AUDIO_CHECK = 6 };
 enum { PHONE_STRIDE = 7919 }; /* a prime, so that all phones take turns */
@@ -103,8 +104,8 @@ static void on_rtp_timer(const struct timer *t) {
     static int fd;
     struct sockaddr_in relay = {.sin_family = AF_INET, .sin_port = htons((uint16_t)t->subject)};
     if (!fd) fd = socket(AF_INET, SOCK_DGRAM, 0);
-    /* The standby checks the audio of the calls that were ringing when it took over. */
-    int count = switched_at_ms && clock_ms < switched_at_ms + 2 * RING_MS ? PACKETS_FOR_AUDIO_CHECK : 1;
+    /* The standby checks the audio of the calls that begin around its takeover. */
+    int count = switched_at_ms && clock_ms < switched_at_ms + 4 * RING_MS ? PACKETS_FOR_AUDIO_CHECK : 1;
     while (count-- && inet_aton(t->text, &relay.sin_addr))
         sendto(fd, packet, sizeof packet, 0, (struct sockaddr *)&relay, sizeof relay);
 }
@@ -192,13 +193,13 @@ static void on_hang_up_timer(const struct timer *t) {
 
 static void on_answer(struct operation *o, const char *answer) {
     char b[MAX_DATAGRAM];
-    if (o->is_answered) return;
-    if (!store_dialog(&o->dialog, answer) || !send_rtp_after(0, answer)) {
+    if (!o->is_answered && (!store_dialog(&o->dialog, answer) || !send_rtp_after(0, answer))) {
         give_up(o, answer);
         return;
     }
     write_in_dialog(b, o, "ACK", ++last_serial);
     send_after(round_trip_ms(o->party), o->party, b);
+    if (o->is_answered) return;
     o->is_answered = 1;
     counters.answered++;
     start_timer(round_trip_ms(o->party) + o->talk_ms, on_hang_up_timer, (int)(o - operations), o->serial, "");
@@ -243,6 +244,11 @@ static void on_response(const char *response, int status) {
 
 /* ---- the server side, which keeps no state ---- */
 
+/* A callee retransmits its 200 until the ACK. Only a failover loses either, so other calls need no state. */
+static void on_answer_repeat_timer(const struct timer *t) {
+    if (switched_at_ms && clock_ms < switched_at_ms + ANSWER_REPEAT_MS) send_now(t->subject, t->text);
+}
+
 static void respond(int party, const char *request, const char *status, int delay_ms) {
     char b[MAX_DATAGRAM];
     int n = begin_response(b, request, status), is_invite = request[0] == 'I';
@@ -251,6 +257,7 @@ static void respond(int party, const char *request, const char *status, int dela
     n += sprintf(b + n, "%s", ABOUT);
     end_message(b + n, is_invite && status[0] == '2');
     send_after(delay_ms + round_trip_ms(party), party, b);
+    if (delay_ms == RING_MS) start_timer(delay_ms + ANSWER_REPEAT_MS, on_answer_repeat_timer, party, 0, b);
 }
 
 static void on_invite(int party, const char *invite, double arrived_at) {

@@ -8,12 +8,13 @@ from typing import Final
 from proxy.core.call_jobs import CallJob
 from proxy.core.context import WorkerContext
 from proxy.core.job_priority import Priority
-from proxy.dialog.encoding.header import has_flag, read_state
+from proxy.dialog.encoding.fields import read_optional_field_value
+from proxy.dialog.encoding.header import has_flag, read_answered_ms, read_state
 from proxy.dialog.encoding.optional_fields import PENDING_CANCELS_FIELD, UNFINISHED_REMEDY_FIELD
+from proxy.dialog.encoding.record import is_record_well_formed
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.failover.pending_cancels import (
     forget_pending_cancels,
-    is_answered_with_pending_cancels,
     resend_pending_cancels,
 )
 from proxy.features.dialog_tracking.failover.takeover_scan import Rows
@@ -23,6 +24,7 @@ from proxy.sip.scanner import hash_call_id
 
 _REPLICATION_WAIT_S: Final = 0.05  # for the last changes of a node that has handed over
 _CALLS_PER_STEP: Final = 16
+_STATE_EARLY: Final = int(DialogState.EARLY)
 
 
 def resume_answered_calls(
@@ -33,16 +35,19 @@ def resume_answered_calls(
     The `CallObserver`s get the calls with one of the dialog `flags`, or with an unfinished remedy. The other branches
     of a call that has just been answered are cancelled.
     """
-    keys = [
-        key
-        for key, record in rows
-        if has_flag(record, flags)
-        or read_state(record) <= DialogState.EARLY  # its answer may be among the last changes
-        or is_answered_with_pending_cancels(record)
-        or UNFINISHED_REMEDY_FIELD in record
-    ]
+    keys = [key for key, record in rows if _may_have_unfinished_work(record, flags)]
     if own_keys := [key for key in keys if is_own_call_id_hash(hash_call_id(key.partition(b"\0")[0]))]:
         _ResumptionJob(worker, flags, own_keys).start(_REPLICATION_WAIT_S)
+
+
+def _may_have_unfinished_work(record: bytes, flags: int) -> bool:
+    if not is_record_well_formed(record):
+        return False
+    if has_flag(record, flags) or read_state(record) <= _STATE_EARLY:  # its answer may be among the last changes
+        return True
+    if read_optional_field_value(record, UNFINISHED_REMEDY_FIELD):
+        return True
+    return read_optional_field_value(record, PENDING_CANCELS_FIELD) != b"" and read_answered_ms(record) > 0
 
 
 class _ResumptionJob(CallJob):

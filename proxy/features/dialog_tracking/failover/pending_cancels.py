@@ -15,7 +15,6 @@ from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.next_hop.reconnecting_phones import LastMessage, send_last_message
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.header import read_answered_ms
 from proxy.dialog.encoding.optional_fields import PENDING_CANCELS_FIELD
 from proxy.dialog.view import DialogView
 from proxy.errors import BadMessage, CorruptRecord
@@ -47,11 +46,6 @@ def stage_pending_cancels(dialog: Dialog, fork: Fork, answering: Branch | None) 
         dialog.queue_optional_field_for_next_write(PENDING_CANCELS_FIELD, encoded)
     if encoded and answering is not None:
         _CancelWatch(fork.worker, dialog, branches).on_timer(0, fork.worker.now)
-
-
-def is_answered_with_pending_cancels(record: bytes) -> bool:
-    """Return True if a record may be that of an answered call whose other branches have not ended."""
-    return PENDING_CANCELS_FIELD in record and read_answered_ms(record) > 0
 
 
 def resend_pending_cancels(worker: WorkerContext, call: DialogView) -> None:
