@@ -288,7 +288,7 @@ NO_SUCH_CALL: Final = _declare(b"no_such_call", "the call to pick up, retrieve o
 MEDIA_LOST: Final = _declare(
     b"media_lost",
     "the media relay lost the call, and it could not be moved",
-    "Search the log for `cannot move media`, which names the party that did not accept the re-INVITE.",
+    "Search the log for `cannot move media`, which says whether a relay or a party did not accept the move.",
 )
 NOT_RECORDABLE: Final = _declare(
     b"not_recordable",

@@ -72,6 +72,8 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
         assert wait_until(lambda: not first.active_call_ids(), 20)
         refused = server.run_command("ctl", "-c", str(server.config_path), "rtpengine_move", second.address)
         assert "no other rtpengine" in refused.stderr
+        refused = server.run_command("ctl", "-c", str(server.config_path), "rtpengine_move", *[second.address] * 2)
+        assert "cannot move to the rtpengine that is to be emptied" in refused.stderr
         server.ctl("rtpengine_enable", url=first.address, enable="1")
         assert server.ctl("rtp_relay_update", engine="rtpengine", new_node=f"udp:{first.address}") == "OK"
         expect_move(first)

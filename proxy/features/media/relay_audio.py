@@ -96,8 +96,19 @@ class RelayAudioWatch:
         return True
 
     def _has_any_relay_audio(self) -> bool:
-        rows, since_ms = map(self._find_row, self._client.relays_by_name), self._worker.wall_ms - _AUDIO_MEMORY_MS
-        return any(self._table.read_u64(row, _HEARD_AT) > max(since_ms, 0) for row in rows)
+        return any(map(self.has_had_audio, self._client.relays_by_name))
+
+    def has_had_audio(self, relay_name: str) -> bool:
+        """Return True if a relay has been seen to receive a packet within the last minutes."""
+        return self._was_heard_within(relay_name, _AUDIO_MEMORY_MS)
+
+    def is_receiving_audio(self, relay_name: str) -> bool:
+        """Return True if a relay has been seen to receive a packet within the last seconds."""
+        return self._was_heard_within(relay_name, MIN_SILENCE_MS)
+
+    def _was_heard_within(self, relay_name: str, period_ms: int) -> bool:
+        row = self._find_row(relay_name)
+        return row >= 0 and self._table.read_u64(row, _HEARD_AT) > max(self._worker.wall_ms - period_ms, 0)
 
     def _count_silent_call(self, relay_name: str, row: int, key: bytes, silent_ms: int) -> None:
         table, now = self._table, self._worker.wall_ms

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from proxy.features.media_moves.mover import MediaMover
 
 _SECOND_PARTY_WAIT_S: Final = 1.0  # then the first one returns to an old relay that may still work
+_MAX_RELAY_RETRY_DELAY_MS: Final = 4_000
 _MAX_OFFERS: Final = 4  # per attempt, if the parties keep changing their answers
 _MIN_FAILURES_AFTER_SILENCE: Final = 2  # delays the next attempt, because each one interrupts the audio
 
@@ -213,7 +214,7 @@ class MoveJob(ConversationJob):
         talkers = decision.evidence.list_parties_on_trial(self.conversation, self.move)
         self._last_offer = offer
         try:
-            return await find_silenced_party(self, talkers, self.move.cause == BY_COMMAND) if talkers else None
+            return await find_silenced_party(self, talkers, self.move) if talkers else None
         finally:
             self._last_offer = None
 
@@ -279,8 +280,16 @@ class MoveJob(ConversationJob):
         decision.awaits_reconnection = result.outcome is Outcome.UNDELIVERABLE
         is_temporary = is_glare or (decision.awaits_reconnection and decision.is_disconnected(party))
         delay_ms = round(result.retry_after_s * 1_000) if is_temporary else retry_delay_ms(move.failures)
-        if not is_temporary:
-            self._report_failure(party, status=STATUS_TIMEOUT if result.outcome is Outcome.TIMED_OUT else result.status)
+        if result.outcome is Outcome.NOT_SENT:  # another attempt disturbs no party, and a relay may soon have room
+            delay_ms = min(delay_ms, _MAX_RELAY_RETRY_DELAY_MS)
+            if not move.failures:
+                self._report_failure(party.dialog, reason="no relay has accepted the offer")
+        elif not is_temporary:
+            self._report_failure(
+                party.dialog,
+                party=party.address,
+                status=STATUS_TIMEOUT if result.outcome is Outcome.TIMED_OUT else result.status,
+            )
             offer.end_call_if_unknown(party)
         if delay_ms:
             move.failures += 1
@@ -297,7 +306,7 @@ class MoveJob(ConversationJob):
         """Take both parties back to the old session, the one that has audio first."""
         move = self.move
         party = self.conversation.parties[silenced]
-        self._report_failure(party, audio="none")
+        self._report_failure(party.dialog, party=party.address, audio="none")
         move.failures = max(move.failures, _MIN_FAILURES_AFTER_SILENCE)
         move.retry_at_ms = self.worker.wall_ms + retry_delay_ms(move.failures)
         move.failures += 1
@@ -323,9 +332,9 @@ class MoveJob(ConversationJob):
         for call in self.conversation.calls if since_ms else ():
             call.update_or_retry(put_interruption, self.worker.wall_ms - since_ms)
 
-    def _report_failure(self, party: Party, **details: object) -> None:
+    def _report_failure(self, call: Dialog, **details: object) -> None:
         self.worker.counters.add(MEDIA_MOVE_FAILURES, 1)
-        self.worker.log.warning("cannot move media", call_id=party.dialog.call_id, party=party.address, **details)
+        self.worker.log.warning("cannot move media", call_id=call.call_id, **details)
 
 
 def _restore_session_with_sdp(key: bytes, tag: bytes, call: Dialog) -> None:

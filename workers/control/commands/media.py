@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from proxy.features.media.relay_audio import clear_suspicion
+from proxy.features.media.relay_audio import clear_suspicion, is_suspected_row
 from proxy.gateways import health
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, IS_DOWN_FIELD
@@ -39,6 +39,7 @@ class MediaCommands(GatewayTableCommands):
             "disabled": "1 if an operator has disabled it.",
             "down": "1 if it does not respond.",
             "recheck_ticks": "The same as down.",
+            "without_audio": "1 if it responds but seems to receive no RTP, so that new calls avoid it.",
         },
     )
     def rtpengine_show(self) -> list[dict[str, Any]]:
@@ -111,4 +112,5 @@ class MediaCommands(GatewayTableCommands):
             "disabled": int(not is_relay_enabled(set_id, entry, self._cluster_wide_gateway_states)),
             "down": is_down,
             "recheck_ticks": is_down,
+            "without_audio": int(is_suspected_row(self._state_table, row, wall_ms())),
         }

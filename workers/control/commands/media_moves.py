@@ -42,10 +42,13 @@ class MediaMoveCommands(MediaCommands, DialogCommandBase):
 
         A call that might lose its audio stays, unless `force` is set. `rtpengine_calls` shows the progress.
         """
-        source, target = self._require_relay(url), self._require_relay(to)
+        source, target = url.removeprefix("udp:"), self._require_relay(to)
+        if source == target:
+            raise CommandError(SERVER_ERROR, "The calls cannot move to the rtpengine that is to be emptied")
         calls = [each for each in self._iter_anchored_calls() if each[1].relay_name == source]
         self._check_targets(calls, target, None)
-        self.rtpengine_enable(url, "0")
+        if not calls or self._is_listed(source):  # a relay that a reload has removed can still have calls
+            self.rtpengine_enable(url, "0")
         return self._start_moves(calls, target, None, force)
 
     @command(
@@ -100,9 +103,12 @@ class MediaMoveCommands(MediaCommands, DialogCommandBase):
 
     def _require_relay(self, url: str) -> str:
         name = url.removeprefix("udp:")
-        if url and all(relay.uri != name for relay in iter_media_relays(self._relay_sets())):
+        if url and not self._is_listed(name):
             raise CommandError(NOT_FOUND, "RTPEngine not found")
         return name
+
+    def _is_listed(self, name: str) -> bool:
+        return any(relay.uri == name for relay in iter_media_relays(self._relay_sets()))
 
     def _check_targets(self, calls: list[tuple[Dialog, MediaSession]], target: str, new_set: int | None) -> None:
         """Raise CommandError unless each call has a relay to move to."""

@@ -233,6 +233,27 @@ def test_quiet_party_does_not_keep_a_call_on_a_silent_relay(office, habit):
     )
 
 
+@pytest.mark.parametrize("reason", ["command", "cut link"])
+def test_call_returns_from_a_relay_that_receives_no_rtp(office, reason):
+    calls = office.connect()
+    ports = [streams_of(call.remote)[0].port for call in calls]
+    office.expected_warnings.add("cannot move media")
+    office.wait(2), office.stop(NEW, *calls)
+    cut_control_link(office) if reason == "cut link" else office.start_move(reason)
+    office.wait(8)
+    assert (office.list_moves(), [streams_of(call.remote)[0].port for call in calls]) == ([], ports)
+    assert 0 < orjson.loads(office.dialogs()[0].media_stats)["seconds_interrupted"] <= 1.5
+    office.assert_connected(*calls)
+
+
+def test_quiet_call_leaves_a_silent_relay_for_one_that_receives_other_calls(office):
+    calls = office.connect()
+    office.wait(2), office.stop(NEW, *calls)
+    office.media.relay_client.liveness.audio.is_receiving_audio = lambda _: True
+    cut_control_link(office), office.wait(8)
+    assert (len(office.list_moves()), office.count_warnings("cannot move media")) == (1, 0)
+
+
 def test_call_that_has_returned_to_a_dead_relay_moves_once_its_party_talks(office):
     calls = office.connect()
     office.stop(NEW, calls[0]), cut_control_link(office), office.wait(7)

@@ -517,6 +517,20 @@ def test_second_party_that_is_slow_or_busy_leaves_the_audio_working(office, reas
     assert (media["seconds_interrupted"] <= 1.5, len(media.get("moves", ()))) == (True, status == 200)
 
 
+def test_call_moves_soon_after_a_full_relay_has_room_again(office):
+    calls, ask_relay = connect(office), office._ask_relay
+    office.expected_warnings |= {"cannot move media", "media relay returned an error"}
+    full = b" d6:result5:error12:error-reason30:Parallel session limit reachede"
+    office._ask_relay = lambda command: (
+        command.partition(b" ")[0] + full if b"5:offer" in command else ask_relay(command)
+    )
+    office.start_move("crash"), office.wait(40)
+    (failure,) = [event for event in office.world.log.events if event[1] == "cannot move media"]
+    assert "no relay has accepted the offer" in str(failure)
+    office._ask_relay = ask_relay
+    office.wait(5), office.assert_connected(*calls)
+
+
 @pytest.mark.parametrize("callee", ["bob", "112"])
 def test_only_an_emergency_call_proceeds_if_no_relay_responds(office, callee):
     office.expected_warnings = {"media relay is down"}
