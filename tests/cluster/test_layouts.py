@@ -26,3 +26,7 @@ def test_all_calls_complete_if_each_datagram_reaches_a_random_node_and_one_crash
 def test_consecutive_messages_may_reach_different_nodes():
     options = "--nodes=3", "--routing=alternating", "--strict", "--repeat=3", "--faults=none"
     assert count_cases("anycast", *options, "--scenarios", "messages", "push") == 21
+
+
+def test_anchored_call_is_transferred_to_a_ringing_call_of_another_site():
+    assert count_cases("sites", "--scenarios", "semi-attended", "--faults=none") >= 2

@@ -35,6 +35,7 @@ from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
 
+_WAKE_UP_S: Final = 0.2  # until a resumed node's heartbeats are current
 _COMPARISON_ATTEMPTS: Final = 10
 _PACKET_INTERVAL_S: Final = 0.2
 _API_PORT: Final = 8888
@@ -70,6 +71,7 @@ class ProcessDeployment(Deployment):
         self._threads = stack.enter_context(ThreadPoolExecutor())
         self._push_service = stack.enter_context(FakePushService(PHONES_IP))
         self._sockets: dict[Party, socket.socket] = {}
+        self._paused_until: dict[int, float] = {}
         self._start_by_node: dict[int, Future[None]] = {}  # of the running nodes
         shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
         self.nodes = {number: _Node(self.network, directory / str(number), number) for number in layout.nodes}
@@ -195,6 +197,7 @@ class ProcessDeployment(Deployment):
 
     def pause(self, node: int, seconds: float) -> None:
         self.nodes[node].suspend_all_processes()
+        self._paused_until[node] = self.scheduler.now + seconds
         self.scheduler.call_later(seconds, self.nodes[node].resume_all_processes)
 
     def is_serving(self, node: int) -> bool:
@@ -227,6 +230,8 @@ class ProcessDeployment(Deployment):
         return await self.run_in_thread("a response from the REST API", send)
 
     async def run_command(self, node: int, name: str, **parameters: object) -> Any:
+        if (pause_s := self._paused_until.get(node, 0.0) - self.scheduler.now) > 0:
+            await Sleep(pause_s + _WAKE_UP_S)
         try:
             return await self.run_in_thread(f"the result of {name}", partial(self.nodes[node].ctl, name, **parameters))
         except ServerFailed as error:
@@ -247,8 +252,10 @@ class ProcessDeployment(Deployment):
             if difference := calls ^ calls_by_site.setdefault(self.layout.sip_ip_of(number), calls):
                 return f"node {number} and its peer differ in {sorted(difference)}"
             counts = node.statistics("dialog:active_dialogs", "dialog:early_dialogs")
-            if sum(counts.values()) != self.count_dialogs(number):
-                return f"node {number} lists {len(calls)} calls, but counts {counts}"
+            # As in OpenSIPS, a call counts from its first provisional response.
+            listed = sum(1 < dialog["state"] < 5 for dialog in node.ctl("dlg_list")["Dialogs"])
+            if sum(counts.values()) != listed:
+                return f"node {number} lists {listed} calls, but counts {counts}"
         return ""
 
     def was_pushed(self, token: str) -> bool:

@@ -126,6 +126,8 @@ async def transfer_attended(case: Case, is_answered: bool = True) -> None:
     consultation, consulted = case.dial(phone, number), await case.ringing(target or "south", number)
     if is_answered:
         await case.answer(consulted, phone)
+    else:  # only then does the phone know the tag for Replaces
+        await expect("the 180", partial(phone.find_received, 180, consultation))
     await case.checkpoint()
     replaces = f"{consultation.call_id};to-tag={consulted.local_tag};from-tag={consultation.local_tag}"
     await case.refer(transferor, number, "?Replaces=" + quote(replaces))

@@ -47,13 +47,21 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
         outcome = await operations.relay_operation(invite, home, operations.JOIN, replaces, remote_target(refer))
         if invite.fork is None or invite.final_status or invite.cancelled:
             return True
-        invite.fork.first_branch_index_for_best_response = len(invite.fork.branches)
+        _forget_failed_offer(invite)
         if outcome.status == _STATUS_CONSULTATION_CANCELLED:
             invite.forwarding.header_changes().remove(b"Replaces")
             await invite.pause(INVITE_DELAY_AFTER_CANCEL_S)
             break
     invite.forwarding.topology_hiding_state = hiding_state
     return False
+
+
+def _forget_failed_offer(invite: ProxyRequest) -> None:
+    """Let the policy start with a new fork, because only a request without one can be anchored."""
+    assert invite.fork is not None
+    invite.fork.discard_failure_responses()
+    invite.fork.owner = None
+    invite.fork = None
 
 
 async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transferor_contact: bytes) -> None:

@@ -84,6 +84,11 @@ def known_failure(arguments: str, violation: str, cause: str):
             "another request had this branch",
             "a new node cannot tell that its peer has forwarded a BYE, and gives the retransmission a higher CSeq",
         ),
+        known_failure(
+            "311064 --faults=links",
+            "no node serves",
+            "under packet loss, keepalived takes the address from the standby twice before that has the lease",
+        ),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
