@@ -102,8 +102,7 @@ class WorkerEventLoop:
         self.resolver = resolver
         self.active_dns_lookups = resolver.active_lookups
         self.waiting_lookups_by_dns_query = resolver.waiting_lookups_by_dns_query
-        # the next worker's sockets, read when epoll reports them
-        self.other_worker_sockets_by_fd: dict[int, DatagramSocket] = {}
+        self.other_worker_sockets_by_fd: dict[int, DatagramSocket] = {}  # the next worker's, read if epoll reports them
         self.readable_other_worker_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}

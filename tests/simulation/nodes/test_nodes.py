@@ -89,6 +89,11 @@ def known_failure(arguments: str, violation: str, cause: str):
             "no node serves",
             "under packet loss, keepalived takes the address from the standby twice before that has the lease",
         ),
+        known_failure(
+            "321691",
+            "answered by box",
+            "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
+        ),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
