@@ -60,6 +60,8 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
                 accept_offer(phone, rtp, payload_type)
                 phone.expect(method="ACK")
                 assert rtp.to[0] == relay.host
+            for _ in range(10):  # otherwise the new relay would seem to receive no RTP, and the call would return
+                speaker.send_rtp(), listener.send_rtp()
             assert wait_until(lambda: {"url": f"udp:{relay.address}", "calls": 1, "moving": 0} in list_calls(), 20)
             assert wait_until(lambda: listener.next_type() < 0, 20, 0)
             for _ in range(10):  # a party that stops after its first packets would get the offer again
