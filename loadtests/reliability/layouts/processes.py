@@ -248,12 +248,13 @@ class ProcessDeployment(Deployment):
         calls_by_site: dict[str, set[tuple[str, int]]] = {}
         for number in filter(self.is_serving, self.layout.nodes):
             node = self.nodes[number]
-            calls = {(x["callid"], x["state"]) for x in node.ctl("dlg_list")["Dialogs"] if x["state"] < 5}
+            dialogs = [dialog for dialog in node.ctl("dlg_list")["Dialogs"] if dialog["state"] < 5]
+            calls = {(dialog["callid"], dialog["state"]) for dialog in dialogs}
             if difference := calls ^ calls_by_site.setdefault(self.layout.sip_ip_of(number), calls):
                 return f"node {number} and its peer differ in {sorted(difference)}"
             counts = node.statistics("dialog:active_dialogs", "dialog:early_dialogs")
             # As in OpenSIPS, a call counts from its first provisional response.
-            listed = sum(1 < dialog["state"] < 5 for dialog in node.ctl("dlg_list")["Dialogs"])
+            listed = sum(dialog["state"] > 1 for dialog in dialogs)
             if sum(counts.values()) != listed:
                 return f"node {number} lists {listed} calls, but counts {counts}"
         return ""

@@ -1,1 +1,1 @@
-"""What an in-dialog request to a party needs: its route set, address, reachability and CSeq numbers."""
+"""The route set, address, reachability and CSeq numbers for in-dialog requests to a party."""

@@ -57,7 +57,7 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
 
 
 def _forget_failed_offer(invite: ProxyRequest) -> None:
-    """Let the policy start with a new fork, because only a request without one can be anchored."""
+    """Discard the fork of a failed offer, because the policy can anchor only a request that has no fork."""
     assert invite.fork is not None
     invite.fork.discard_failure_responses()
     invite.fork.owner = None
