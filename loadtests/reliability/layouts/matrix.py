@@ -22,6 +22,7 @@ _CDR_DELAY_S: Final = 8.0
 _CASE_INTERVAL_S: Final = 0.05
 _LAST_STEP_S: Final = 0.2  # until each case has begun its last step before the fault
 _LAST_MOMENT_S: Final = 0.3  # enough for replication, but too short for a retransmission
+_TRACED_LINES: Final = ("cseq", "call-id", "c=", "m=")
 _SILENCE_ATTEMPTS: Final = 5  # a transaction lives for 32 s
 # By state. Replays take a minute to prepare, and ringing calls cannot wait long for the others.
 _START_ORDER: Final = {"replays": -1, "call setup": 1, "push": 1}
@@ -198,7 +199,7 @@ class Matrix:
         for text, data in self._deployment.events:
             lines = data.decode().splitlines()
             if not data or any(f"{number}@".encode() in data for number in case.numbers):
-                print(text, *lines[:1], *(line for line in lines if line.lower().startswith(("cseq", "call-id"))))
+                print(text, *lines[:1], *(line for line in lines if line.lower().startswith(_TRACED_LINES)))
 
 
 async def _wait_for_checkpoints(cases: Collection[Case]) -> None:

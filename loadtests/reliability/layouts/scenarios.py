@@ -11,10 +11,12 @@ from loadtests.reliability.layouts.case import REPLICATION_S, Case
 from loadtests.reliability.layouts.definitions import NAT_PING_INTERVAL_S, NO_PINGS_HEADER, PICKUP_PREFIX, Layout
 from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.parties import Party
-from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD, Leg
 from loadtests.reliability.ledger.traffic import SUBSCRIBER_PREFIX
 
 _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
+_BURST_PACKETS: Final = 200
+_BURST_INTERVAL_S: Final = 0.005
 _PROVISIONING_S: Final = 10.0  # for a row to reach the databases of all nodes
 
 
@@ -116,6 +118,15 @@ async def transfer_blind(case: Case) -> None:
     await case.talk(transferee, answered)
 
 
+async def _send_rtp_until_end(case: Case, leg: Leg) -> None:
+    """Send RTP so often that a relay which learns addresses gets a packet after each offer and answer."""
+    for _ in range(_BURST_PACKETS):
+        if leg.audio is None or not leg.is_up:
+            return
+        leg.audio.send(case.deployment.scheduler.now)
+        await Sleep(_BURST_INTERVAL_S)
+
+
 async def transfer_attended(case: Case, is_answered: bool = True) -> None:
     """Consult a phone, or without a third party a mobile number, and transfer after or before its answer."""
     phone, target = await case.phone(1), await case.phone(2) if case.places[2:] else None
@@ -130,6 +141,8 @@ async def transfer_attended(case: Case, is_answered: bool = True) -> None:
         await expect("the 180", partial(phone.find_received, 180, consultation))
     await case.checkpoint()
     replaces = f"{consultation.call_id};to-tag={consulted.local_tag};from-tag={consultation.local_tag}"
+    for leg in transferor, consultation:
+        case.deployment.spawn(_send_rtp_until_end(case, leg))
     await case.refer(transferor, number, "?Replaces=" + quote(replaces))
     if not is_answered:
         consulted = await case.answer(await case.ringing(target or "south", number), phone)

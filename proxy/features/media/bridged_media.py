@@ -6,7 +6,8 @@ The remaining parties thus keep their encryption, codecs and network.
 
 A relay normally learns the address of a phone behind NAT from incoming RTP. This learning is turned
 off on the side that faces another relay. The removed party may send RTP a moment longer, and the
-relay would otherwise learn that party's address and send the audio there.
+relay would otherwise learn that party's address and send the audio there. If the other call has no
+relay on this node, the link must learn, so it gets ports that the removed party does not know.
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPar
         )
         # on shared ports, the transferor's audio would mix with the music
         is_separate = bool((profile and profile.is_encrypted) or (state and state.moh_call_key))
+        is_separate |= peer_call is not None and not has_media_relay(peer_call)
     if peer is None or peer_call is None or has_media_relay(peer_call):
         return Link(tag, peer_call is not None, None, is_separate)
     return Link(tag, False, _profile_without_relay(peer_call, peer), is_separate)

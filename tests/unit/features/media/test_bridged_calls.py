@@ -25,7 +25,8 @@ def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_relay):
     call.set_up()
     call.transfer(bob, (carol, 6000))
     offer = proxy.relay.commands[-1]
-    assert (offer[b"from-tag"], offer[b"to-tag"]) == (b"bob", b"alice2")
+    # A link that learns its peer's address has ports of its own, where the transferor's last packets do not arrive.
+    assert (offer[b"from-tag"], offer[b"to-tag"]) == (b"bob" if has_relay else b"bob-link", b"alice2")
     assert offer.get(b"endpoint-learning") == ([b"off"] if has_relay else None)
 
 
