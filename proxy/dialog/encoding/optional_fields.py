@@ -76,6 +76,7 @@ CLOCK_ADJUSTMENT_AT_CALL_END_FIELD: Final = _declare(b"end_step", MergeRule.WITH
 SETUP_STATE_FIELD: Final = _declare(b"branches", MergeRule.WITH_2XX)
 FAILURE_RESPONSE_FIELD: Final = _declare(b"response")  # the failure response and its destination
 PENDING_CANCELS_FIELD: Final = _declare(b"cancels")  # the CANCELs of the branches that may still ring
+PENDING_BYE_FIELD: Final = _declare(b"bye")  # the Unix time of a party's BYE that has no final response yet
 ANY_DIALOG_ID_FIELD: Final = _declare(b"any_did")  # set if the parties may use the Record-Route of a failed node
 ROUTED_TWICE_FIELD: Final = _declare(b"twice", MergeRule.EITHER)  # set if two nodes have each anchored the INVITE
 ADDRESS_CHANGES_FIELD: Final = _declare(b"readdressed")  # see reachability.py

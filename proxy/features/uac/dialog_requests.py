@@ -99,7 +99,7 @@ class InDialogSender(ByeSender):
         dialog = self.load_owned_dialog(dialog_key)
         if dialog is None:
             return
-        # The record lacks the CSeq of a BYE that awaits its response, so a ping would use the same one.
+        # The record may lack the CSeq of a BYE that awaits its response, so a ping would use the same one.
         is_hanging_up = self.worker.features[CallTracker].byes.has_pending_bye(dialog)
         if not is_hanging_up and self._repeater.repeat_round(dialog):
             return

@@ -79,11 +79,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("320144 320601 320855 320879 321068", ""),  # a restarted anycast node
         ("320576", ""),
         ("321149", ""),
-        known_failure(
-            "310345 --faults=links",
-            "another request had this branch",
-            "a new node cannot tell that its peer has forwarded a BYE, and gives the retransmission a higher CSeq",
-        ),
+        ("310345 --faults=links", ""),
         known_failure(
             "311064 --faults=links",
             "no node serves",

@@ -19,6 +19,7 @@ cdef class ByeTracker:
     cdef dict _pending_byes, _gateway_bye_times
     cdef date_bye(self, Dialog dialog, bint is_sender_verified)
     cdef remember_pending_bye(self, Dialog dialog)
+    cdef replicate_pending_bye(self, Dialog dialog, unsigned int cseq)
     @cython.locals(dialog=Dialog, has_gateway=bint, has_arrived=bint)
     cdef on_forwarded_bye_result(self, ForwardingState bye, int status, Branch branch)
     @cython.locals(recipient=Party, is_unconfirmed=bint, needs_own_bye=bint)

@@ -16,7 +16,10 @@ from proxy.dialog.encoding.layout import (
     FLAG_END_REQUESTED,
     FLAG_GATEWAY_BYE_PENDING,
 )
+from proxy.dialog.encoding.optional_fields import PENDING_BYE_FIELD
+from proxy.dialog.legs.cseq_shift import note_received_cseq
 from proxy.dialog.timers.deadlines import KEEPALIVE_FLAGS
+from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.collaborators import OwnRequestSender
 from proxy.features.dialog_tracking.in_dialog.gateway_byes import (
     confirm_end,
@@ -60,15 +63,24 @@ class ByeTracker:
             del self._pending_byes[next(iter(self._pending_byes))]
         self._pending_byes[dialog.key] = self.worker.now
 
+    def replicate_pending_bye(self, dialog: Dialog, cseq: int) -> None:
+        """Store a forwarded BYE and its CSeq, because a peer that takes the call over would first move its media."""
+        if dialog.has_leg() and dialog.is_live and dialog.sender().is_confirmed:
+            dialog.sender().update_or_retry(_note_pending_bye, cseq, self.worker.wall)
+
     def has_pending_bye(self, dialog: Dialog) -> bool:
         """Return True if a party's BYE has been forwarded and has no final response yet.
 
-        This is tracked only for calls with keepalive pings, a session timer or a media relay. If a ping fails
-        meanwhile, the BYE must still determine the call's end time and reason, and no move may overtake it.
+        This is tracked only for calls with keepalive pings, a session timer or a media relay, and only the last kind
+        is replicated. If a ping fails meanwhile, the BYE must still determine the call's end time and reason, and no
+        move may overtake it.
         """
         received_at = self._pending_byes.get(dialog.key)
         timeout_s = self.worker.transaction_layer.transaction_timeout_s
-        return received_at is not None and self.worker.now - received_at <= timeout_s
+        if received_at is not None:
+            return self.worker.now - received_at <= timeout_s
+        stored_at = dialog.get_optional_field(PENDING_BYE_FIELD)
+        return dialog.is_live and stored_at.isdigit() and 0 <= self.worker.wall - int(stored_at) <= timeout_s
 
     def on_response_overdue(self, forwarding_state: ForwardingState) -> None:
         """End a call with a gateway whose BYE gets no response, because a faulty BYE may never get one."""
@@ -128,6 +140,13 @@ class ByeTracker:
             self._pending_byes.pop(dialog.key, None)
         if dialog.on_bye_response(cseq, status) and dialog.has_bridge_state():
             self.on_bridged_call_ended(dialog)
+        if status >= 200 and dialog.is_live and dialog.get_optional_field(PENDING_BYE_FIELD):
+            dialog.set_optional_field(PENDING_BYE_FIELD, b"")
+
+
+def _note_pending_bye(sender: Party, cseq: int, now: int) -> bool:
+    is_new = note_received_cseq(sender, cseq)
+    return sender.dialog.put_optional_field(PENDING_BYE_FIELD, b"%d" % now) or is_new
 
 
 def _correct_failed_ping(dialog: Dialog, status: int, has_arrived: bool) -> None:
