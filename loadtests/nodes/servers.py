@@ -249,10 +249,10 @@ class Sipherd(Server):
         """Run the `sipherd` command with `arguments`, and return its exit status and output.
         `stdin_text` is its standard input.
         """
-        environment = dict(os.environ, PYTHONPATH=str(PROJECT_ROOT))
+        environment = dict(os.environ, PYTHONPATH=str(self.source_root))
         return subprocess.run(
             [sys.executable, "-m", "workers", *arguments],
-            cwd=PROJECT_ROOT,
+            cwd=self.source_root,
             env=environment,
             capture_output=True,
             input=stdin_text,

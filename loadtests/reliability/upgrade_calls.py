@@ -1,10 +1,13 @@
 """Upgrade a server in place while topology-hidden, B2BUA, transferred and parked calls are up.
 
-    python -m loadtests.reliability.upgrade_calls [--calls 5] [--first FOLDER]
+    python -m loadtests.reliability.upgrade_calls [--calls 5] [--first FOLDER] [--restore]
 
 With --first the server starts from the older version compiled in FOLDER, so the new version has to
 read the dialog records that the old one wrote. After the upgrade the old workers are killed. Then
 every call must still pass requests between its parties, end with BYE and leave no dialog behind.
+
+With --restore there is no upgrade in place. The first version writes a backup, and the server is killed and erased.
+This version then restores the backup, and must also have the phones' bindings and the database's user.
 
 Exit status: 1 if a call is lost.
 """
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Callable
@@ -20,7 +24,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from loadtests.nodes.servers import wait_until
+from loadtests.nodes.servers import ServerFailed, wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
@@ -52,7 +56,8 @@ async def on_request(request):
             request.record_route()
         request.relay(request.lookup())
 """
-SETTINGS = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\n'
+SETTINGS = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\n[storage]\nurls = ["sqlite:///var/users.db"]\n'
+_USER = "alice@example.com"
 
 _PartyFactory = Callable[[str], AutoReplyUserAgent]
 _FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
@@ -129,6 +134,29 @@ def upgrade_and_kill_old_workers(server: UpgradableServer) -> bool:
     return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, UPGRADE_TIMEOUT_S, 0.1)
 
 
+def _run_sipherd(server: UpgradableServer, *arguments: str) -> str:
+    """Return the output of a command of the installed version; raise ServerFailed if it fails."""
+    result = server.run_command(*arguments, "-c", str(server.config_path), stdin_text="secret\n")
+    if result.returncode:
+        raise ServerFailed(f"{' '.join(arguments)}: {result.stderr}")
+    return result.stdout
+
+
+def restore_as_new_version(server: UpgradableServer) -> bool:
+    """Back the server up, erase it, and restore it with the new version. Return True if nothing is missing."""
+    archive, bindings = str(server.directory / "backup.tar.gz"), server.bindings().keys()
+    _run_sipherd(server, "user", "add", _USER)
+    _run_sipherd(server, "backup", archive)
+    server.kill_all_processes()
+    shutil.rmtree(server.runtime_dir)
+    server.config_path.unlink()
+    (server.directory / "policy.py").unlink()
+    server.installed_versions.install("2")
+    _run_sipherd(server, "restore", archive)
+    server.start()
+    return server.bindings().keys() == bindings and _USER in _run_sipherd(server, "user", "list")
+
+
 def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text(POLICY)
@@ -137,6 +165,7 @@ def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> 
         server.installed_versions.install_from("1", args.first)
     else:
         server.installed_versions.install("1")
+    _run_sipherd(server, "db", "create")
     lost_calls = {}
     with server, ExitStack() as sockets:
 
@@ -152,7 +181,7 @@ def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> 
             for kind, start in _CALL_TYPES.items()
             for number in range(args.calls)
         }
-        is_upgraded = upgrade_and_kill_old_workers(server)
+        is_upgraded = (restore_as_new_version if args.restore else upgrade_and_kill_old_workers)(server)
         for name, finish in calls.items():
             try:
                 finish()
@@ -174,4 +203,5 @@ def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, calls=(5, "calls of each type"))
     parser.add_argument("--first", type=Path, help="compiled source tree of the older version")
+    parser.add_argument("--restore", action="store_true", help="restore a backup instead of upgrading in place")
     sys.exit(run_load_test_and_print_report(run_calls_across_upgrade_test, parser.parse_args()))

@@ -71,6 +71,7 @@ class UpgradableServer(Sipherd):
         path = directory / "programs"
         path.mkdir()
         self.installed_versions = InstalledSipherdVersions(path)
+        self.source_root = self.installed_versions.current_symlink
 
     def spawn(self) -> None:
         """Start the server through the `current` symlink, from a working directory that belongs to

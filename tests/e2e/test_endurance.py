@@ -64,8 +64,9 @@ def test_upgrade_under_load():
     assert report["registrations"] > 50
 
 
-def test_upgrade_keeps_hidden_b2bua_transferred_and_parked_calls():
-    report = run("reliability.upgrade_calls", "--calls", 1)
+@pytest.mark.parametrize("options", [(), ("--restore",)], ids=["in place", "by a backup"])
+def test_upgrade_keeps_hidden_b2bua_transferred_and_parked_calls(options):
+    report = run("reliability.upgrade_calls", "--calls", 1, *options)
     assert (report["calls"], report["lost"]) == (4, {})
 
 
