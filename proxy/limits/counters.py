@@ -633,6 +633,8 @@ UNRECORDED_CALLS_ENDED: Final = declare_counter("sipherd:unrecorded_calls_ended"
 """Calls that the server ended because their recording was lost for longer than `max_gap`."""
 HELD_MESSAGES_DROPPED: Final = declare_counter("sipherd:held_messages_dropped")
 """CANCELs and failure responses dropped because the phone did not reconnect in time, or too many were waiting."""
+MEDIA_RELAYS_MARKED_DOWN: Final = declare_counter("sipherd:media_relays_marked_down")
+"""Times that a media relay was marked as down."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

@@ -19,7 +19,7 @@ from proxy.features.media.anchoring import is_media_anchored, load_media_session
 from proxy.features.media.move_state import BY_COMMAND, has_unfinished_remedy, load_move
 from proxy.features.media.relays import RETRANSMIT_INTERVALS_S
 from proxy.features.media_moves.mover import encode_check_request
-from proxy.limits.counters import MEDIA_MOVES_STARTED, MEDIA_RELAY_TIMEOUTS
+from proxy.limits.counters import MEDIA_MOVES_STARTED, MEDIA_RELAY_TIMEOUTS, MEDIA_RELAYS_MARKED_DOWN
 from proxy.shm.batch_scan import iter_batches
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch
@@ -62,6 +62,7 @@ class MediaWatch:
         self._failed_at_by_relay: dict[str, float] = {}
         self._cursor = self._recent_losses = 0
         self._failure_counts = (0, 0)
+        self._marked_down_count = 0
         self._failed_at_ms = self._noticed_at_ms = 0
         self._ownership: tuple[int, int] | None = None
         self._sample_at = self._reminder_at = self._full_check_at = self._round_at = 0.0
@@ -98,7 +99,7 @@ class MediaWatch:
         self._messages.wake_workers()
 
     def _note_failures(self, wall_ms: int) -> None:
-        """Widen the checks if this node has taken calls over, or the workers have found calls to move."""
+        """Widen the checks if this node has taken calls over, or the workers have found a failed relay or session."""
         store, outage = self._tracker.store, Outage(self._tracker.store.table)
         ownership = 0 if store.cluster is None else store.cluster.sharing_tag_change_count(), outage.end_ms
         if ownership != self._ownership:
@@ -106,6 +107,9 @@ class MediaWatch:
             self._ownership, self._needs_full_check, self._full_check_at = ownership, True, 0.0
             if is_takeover or outage.is_recent(wall_ms):
                 self._failed_at_ms, self._noticed_at_ms = outage.unattended_since_ms(wall_ms), wall_ms
+        marked_down = self._context.tables.process_table.counter_total(MEDIA_RELAYS_MARKED_DOWN)
+        self._needs_full_check |= marked_down > self._marked_down_count  # the samples may have none of its calls
+        self._marked_down_count = marked_down
         started, timeouts = map(self._context.tables.process_table.counter_total, _FAILURE_COUNTERS)
         (started_before, timeouts_before), self._failure_counts = self._failure_counts, (started, timeouts)
         if (losses := started - started_before) <= 0:

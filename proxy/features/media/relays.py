@@ -18,7 +18,12 @@ from proxy.gateways import health
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.selection import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.limits.counters import MEDIA_RELAY_COMMANDS_DROPPED, MEDIA_RELAY_ERROR_RESPONSES, MEDIA_RELAY_TIMEOUTS
+from proxy.limits.counters import (
+    MEDIA_RELAY_COMMANDS_DROPPED,
+    MEDIA_RELAY_ERROR_RESPONSES,
+    MEDIA_RELAY_TIMEOUTS,
+    MEDIA_RELAYS_MARKED_DOWN,
+)
 from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.transaction.timers import TimerOwner
@@ -241,6 +246,8 @@ class MediaRelayClient(TimerOwner):
         ):
             event = "media relay is down" if is_down else "media relay is up again"
             self.worker.log.warning(event, engine=relay_name)
+            if is_down:
+                self.worker.counters.add(MEDIA_RELAYS_MARKED_DOWN, 1)
 
     def is_relay_down(self, relay_name: str) -> bool:
         """Return True if a media relay is marked as down."""
