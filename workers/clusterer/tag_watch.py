@@ -17,7 +17,7 @@ from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH, NODE_ID_MASK_IN_TAG_EPOCH
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
-from workers.clusterer.failed_peers import find_successor, is_looking_for_peers, list_failed_peers
+from workers.clusterer.failed_peers import OwnPause, find_successor, is_looking_for_peers, list_failed_peers
 from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.lease.status import describe_reason
 from workers.clusterer.topology import ClusterTopology
@@ -51,6 +51,7 @@ class SharingTagManager:
         self._clusters_with_restored_tags: set[int] = set()
         self._next_deletion_cutoff_update_ms = self._last_tick_at = 0
         self._started_at: int | None = None
+        self.own_pause = OwnPause(process_context.config.cluster.silence_ms)
         self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
     def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
@@ -195,6 +196,7 @@ class SharingTagManager:
         cluster = self._clusters.get(self._config.cluster.id)
         if self._config.cluster.anycast and cluster and not is_looking_for_peers(cluster, self._last_tick_at):
             nodes = list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
+            nodes = [node for node in nodes if not self.own_pause.explains_lost_link(cluster, node)]
             if self._cluster_state.set_adopted_nodes(nodes):
                 self._log.notice("acting for failed nodes", nodes=" ".join(map(str, nodes)) or "none")
 
