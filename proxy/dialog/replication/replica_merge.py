@@ -127,6 +127,7 @@ from proxy.dialog.replication.outcome_certainty import (
 from proxy.dialog.replication.split_merge import (
     compare_different_answers,
     is_late_answer,
+    with_cseqs_of_bridge,
     with_moved_media,
     with_observed_end,
 )
@@ -423,6 +424,9 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
         return winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and p[STATE_OFFSET] != STATE_DELETED:
         winner = _add_missed_transfer(winner, loser)
+    if get_u32(winner, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+        loser = with_cseqs_of_bridge(loser, winner)
+        p = loser
     winner = _add_missing_legs_ended_by_bye(winner, loser)
     w = winner
     draft = None

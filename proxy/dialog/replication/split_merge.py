@@ -12,7 +12,9 @@ from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional
 from proxy.dialog.encoding.header import leg_offset_at
 from proxy.dialog.encoding.optional_fields import MEDIA_NODE_FIELD, ROUTED_TWICE_FIELD, MergeRule, list_fields_merged
 from proxy.dialog.encoding.record import find_leg_offset, read_leg_field
+from proxy.dialog.legs.cseq_shift import continue_cseq_after_transfer, last_sent_cseq
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 
 
@@ -61,6 +63,25 @@ def _read_bye_ms(record: bytes, leg: int) -> int:
     """Return when a BYE ended a leg; 0 if none has."""
     has_bye = record[leg + layout.LEG_FLAGS_OFFSET] & layout.LEG_FLAG_BYE_SEEN
     return get_u64(record, leg + layout.LEG_ENDED_MS_OFFSET) if has_bye else 0
+
+
+def with_cseqs_of_bridge(loser: bytes, winner: bytes) -> bytes:
+    """Return `loser` with its CSeqs converted for a bridge that only `winner` has.
+
+    The loser's last received CSeq is that of the party that has left. Merged as it is, it would make the requests of
+    the new party look like retransmissions, which get a CSeq that has been used.
+    """
+    bridged, outdated = DialogView(b"", winner), DialogView(b"", loser)
+    bridge = bridged.bridge
+    if bridge is None or not bridge.bridged_dialog_key:
+        return loser
+    if outdated.bridge is not None and outdated.bridge.bridged_dialog_key == bridge.bridged_dialog_key:
+        return loser
+    remaining, before = (each.find_party(bridge.callee_tag, not bridge.has_caller_left) for each in (bridged, outdated))
+    if remaining is None or before is None:
+        return loser
+    continue_cseq_after_transfer(before, last_sent_cseq(before), remaining.other.cseq)
+    return outdated.encoded_record
 
 
 def with_moved_media(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:

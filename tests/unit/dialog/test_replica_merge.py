@@ -18,6 +18,7 @@ from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog
 from proxy.dialog.encoding.header import format_cdr_dialog_id
 from proxy.dialog.encoding.record_checks import is_valid_dialog_entry, is_valid_dialog_key
 from proxy.dialog.feature_state.bridge import Bridge
+from proxy.dialog.legs.cseq_shift import allocate_cseq, continue_cseq_after_transfer, translate_cseq_for_forwarding
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.replication.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
@@ -27,6 +28,7 @@ from proxy.dialog.store import DialogStore, is_dialog_abandoned
 from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.view import DialogView
 from proxy.limits import bounds
 from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DialogTable
@@ -197,6 +199,22 @@ def test_merged_call_ends_with_its_last_callee(late):
     legs = [ended_leg(ended_ms=ends[0]), replace(ended_leg(ended_ms=ends[1]), tag=b"x")]
     dialog_record = decode_dialog_record(KEY, CODEC.merge(live, body(version=2, owner_node=2, callees=legs)))
     assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
+
+
+@pytest.mark.parametrize(("loser_own_cseq", "next_cseq"), [(3, 4), (6, 7)], ids=["in step", "pinged meanwhile"])
+def test_cseq_of_a_replaced_party_does_not_survive_the_merge_with_a_bridged_record(loser_own_cseq, next_cseq):
+    def build(caller_cseq: int, own_cseq: int, **more: Any) -> bytes:
+        call = DialogView(KEY, body(callees=[answered_leg()], **more))
+        continue_cseq_after_transfer(call.callees[0], own_cseq, caller_cseq)
+        return call.encoded_record
+
+    bridge = Bridge(b"to", has_caller_left=1, bridged_dialog_key=b"other\0call").encode()
+    bridged = build(1, 3, flags=layout.FLAG_HAS_BRIDGE_STATE, bridge_state=bridge)
+    merged = CODEC.merge(build(2, loser_own_cseq, owner_node=2), bridged)
+    callee = DialogView(KEY, merged).callees[0]
+    assert translate_cseq_for_forwarding(callee, 2) == next_cseq
+    assert allocate_cseq(callee) == next_cseq
+    assert translate_cseq_for_forwarding(callee, 2) == next_cseq + 1
 
 
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
