@@ -39,6 +39,7 @@ from proxy.dialog.encoding.layout import (
     LEG_DESTINATION_INDEX,
     LEG_ENDED_MS_OFFSET,
     LEG_HEADER_BYTES,
+    LEG_ROUTES_INDEX,
     LEG_TAG_INDEX,
     PROFILES_INDEX,
     RECORD_HEADER_BYTES,
@@ -69,7 +70,7 @@ from proxy.dialog.encoding.record import read_dialog_string, read_leg_field
 from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.feature_state.recording import format_recording_for_cdr
 from proxy.dialog.legs.nat import host_of
-from proxy.dialog.legs.remote_phones import find_remote_phone
+from proxy.dialog.legs.remote_phones import find_remote_address
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import DialogView
 from proxy.shm.named_values import decode_pairs, find_value_by_name
@@ -155,10 +156,12 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
     remote_phones = read_optional_field_value(encoded_dialog, REMOTE_PHONES_FIELD)
     if remote_phones and leg_offset:
-        phone = find_remote_phone(
-            remote_phones, destination, read_leg_field(encoded_dialog, leg_offset, LEG_CONTACT_INDEX)
+        destination = find_remote_address(
+            remote_phones,
+            destination,
+            read_leg_field(encoded_dialog, leg_offset, LEG_CONTACT_INDEX),
+            read_leg_field(encoded_dialog, leg_offset, LEG_ROUTES_INDEX),
         )
-        destination = destination if phone is None else phone.address
     return _add_json_string_to_cdr(b',"destination":', destination)
 
 

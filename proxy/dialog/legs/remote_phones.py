@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 _MAX_FIELD_BYTES: Final = 2_048
+_CALLEE_FLOW_PATTERN: Final = re.compile(rb";callee=([\w.:\[\]]+)~")  # the start of a flow token's address
 
 
 class RemotePhone(NamedTuple):
@@ -25,5 +27,21 @@ def find_remote_phone(field: bytes, destination: bytes, contact: bytes) -> Remot
     """Return the phone behind a leg with this destination and Contact; None if the leg does not lead to a home node."""
     rows = [line.split(b" ", 2) for line in reversed(field.splitlines())]
     phones = [RemotePhone(*row) for row in rows if len(row) == len(RemotePhone._fields) and row[0] == destination]
-    same = [phone for phone in phones if phone.contact.partition(b";")[0] == contact.partition(b";")[0]]
+    same = [phone for phone in phones if _has_contact(phone, contact)]
     return next(iter(same or phones), None)
+
+
+def find_remote_address(field: bytes, destination: bytes, contact: bytes, routes: bytes) -> bytes:
+    """Return the address of the phone behind a leg, or `destination` if the leg does not lead to a home node.
+
+    A woken app may answer from a binding that has not been replicated yet. Its home node's Record-Route shows it.
+    """
+    phone = find_remote_phone(field, destination, contact)
+    if phone is None:
+        return destination
+    flow = None if _has_contact(phone, contact) else _CALLEE_FLOW_PATTERN.search(routes)
+    return phone.address if flow is None else flow[1]
+
+
+def _has_contact(phone: RemotePhone, contact: bytes) -> bool:
+    return phone.contact.partition(b";")[0] == contact.partition(b";")[0]
