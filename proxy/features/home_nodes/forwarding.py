@@ -47,7 +47,8 @@ _FAILOVER_ROUTE_PARAM = b";failover"  # the phone has another flow, so the home 
 # Request-URI parameter that selects a single push-woken phone
 _PUSH_TOKEN_HASH_URI_PARAM = b";woken="
 PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
-_HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
+_RESPONSE_TIMEOUT_S = 2.0  # if the phone has another flow; a live home node sends 100 Trying within 200 ms
+_LAST_HOME_TIMEOUT_S = 4.0  # covers a failover at that site, and the INVITE's retransmission after 3.5 s
 
 
 class CallIdentity(Protocol):
@@ -118,6 +119,8 @@ class RegistrarNodeRouter(Feature):
                 may_give_up = flow is not flows[-1] and flow.push_notification_data is None
                 parameters = b";binding=" + _identify_flow(flow) + (_FAILOVER_ROUTE_PARAM if may_give_up else b"")
                 targets.append(self._target_via_home_node(flow, message, called_uri, parameters))
+                if flow is not flows[-1]:
+                    targets[-1].response_timeout_s = _RESPONSE_TIMEOUT_S
             elif len(flows) == 1 or flow.push_notification_data is not None or is_reachable(worker, flow):
                 has_local_flow = True
                 targets.append(flow)
@@ -269,14 +272,14 @@ def _target_with_identity(uri: bytes, phone: Target) -> Target:
 
 def _set_route(target: Target, home_address: bytes, parameters: bytes, signature: bytes) -> None:
     target.path = b"<sip:" + home_address + b";lr" + parameters + _HOME_NODE_ROUTE_PARAM + signature + b">"
-    target.response_timeout_s = _HOME_NODE_RESPONSE_TIMEOUT_S
+    target.response_timeout_s = _LAST_HOME_TIMEOUT_S
 
 
 def _prepare_direct_attempt(message: CallIdentity, phone: Target) -> bool:
     """Make another site's binding a target that this node calls itself; return False if that cannot work."""
     if not isinstance(message, Message) or message.cseq_method not in ("INVITE", "CANCEL", "ACK"):
         return False  # any other request might be delivered twice
-    phone.socket, phone.response_timeout_s = b"", _HOME_NODE_RESPONSE_TIMEOUT_S
+    phone.socket, phone.response_timeout_s = b"", _RESPONSE_TIMEOUT_S
     if phone.push_notification_data is not None:
         phone.push_notification_data = phone.push_notification_data._replace(is_unreachable=True)
         return True

@@ -73,7 +73,7 @@ def test_each_remote_contact_has_its_own_branch_and_q(tmp_path):
     remote, local, *others = router.select_contacts(received, CALLED, targets)
     assert [target.q for target in others] == [500, 100]
     assert len({target.path for target in (remote, *others)}) == 3
-    assert (remote.uri, remote.q, remote.response_timeout_s) == (CALLED, 900, 2.0)
+    assert (remote.uri, remote.q, remote.response_timeout_s) == (CALLED, 900, 4.0)
     assert remote.path.startswith(b"<sip:%b;lr;binding=" % MUNICH)
     assert local.uri == b"sip:bob@10.0.0.0"
     local.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
@@ -222,12 +222,12 @@ def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     assert len({datagram.to for datagram in sent}) == len({datagram.message.branch for datagram in sent}) == 2
 
 
-def test_unresponsive_home_node_and_direct_attempt_get_two_seconds_each(tmp_path):
+def test_unresponsive_home_node_gets_four_seconds_and_the_direct_attempt_two(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
     bob = address(PHONE_ADDRESSES["bob"])
-    assert [any(datagram.to == bob for datagram in berlin.wait(time)) for time in (1.9, 0.2)] == [False, True]
+    assert [any(datagram.to == bob for datagram in berlin.wait(time)) for time in (3.9, 0.2)] == [False, True]
     responses = [[datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at] for time in (1.8, 0.3)]
     assert responses == [[], ["408 Request Timeout"]]
 
