@@ -32,9 +32,10 @@ async def _expect_counts(case: Case, leg: Leg, calls: int) -> None:
     """Wait until all nodes have `calls` in the caller's profile, and one site's nodes have as many dialogs."""
     deployment, aor = case.deployment, f"{leg.agent.user}@{DOMAIN}"
     site = deployment.layout.site_of(deployment.serving[case.places[0]])
+    is_separated = case.fault == "site link" and not case.is_fault_pending  # each site then counts only its own calls
     for _ in range(_COUNT_ATTEMPTS):
         counts = {}
-        for node in filter(deployment.is_serving, deployment.layout.nodes):
+        for node in filter(deployment.is_serving, site if is_separated else deployment.layout.nodes):
             profile = await deployment.run_command(node, "profile_get_size", profile="caller", value=aor)
             counts[f"profile on node {node}"] = profile["Profile"]["count"]
             if node in site:
