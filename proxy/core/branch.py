@@ -32,6 +32,7 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_has_host
 from proxy.transaction.layer import Transaction, TransactionUser
+from proxy.transaction.states import TransactionState
 
 # Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
 _PREFERRED_4XX_STATUSES = (401, 407, 415, 420, 484)
@@ -220,6 +221,13 @@ class Branch(TransactionUser):
             fork.worker.counters.add(TIMER_C_FIRED, 1)
             fork.worker.counters.add(INVITE_RING_TIMEOUTS, 1)
             fork.on_timer_c(self, now)
+
+    def stop_retransmissions(self, worker: WorkerContext) -> None:
+        """Stop sending an INVITE that is cancelled before any response. A copy after its CANCEL would ring for ever."""
+        client, layer = self.client_transaction, worker.transaction_layer
+        if client is not None and client.state == TransactionState.CALLING:
+            client.state = TransactionState.PROCEEDING
+            layer.timers.start(worker.now, layer.transaction_timeout_s, self, CANCEL_TIMEOUT_TIMER_ID)
 
     def schedule_timer_c(self, worker: WorkerContext, now: float) -> None:
         """Schedule the next check of timer C, at most 64*T1 ahead.

@@ -623,6 +623,14 @@ class ServerRequest(PolicyRunner):
         self._end_policy_wait()
         fork.forward_best_response(self.worker.now)
 
+    def discard_failed_fork(self) -> None:
+        """Forget a fork whose branches have all failed, without responding. The next relay starts a new one."""
+        fork = self.fork
+        if fork is not None:
+            fork.discard_failure_responses()
+            fork.owner = None
+            self.fork = None
+
     def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Resume the policy with the result of `relay()`, after the first 2xx was forwarded."""
         self._end_policy_wait()

@@ -47,21 +47,13 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
         outcome = await operations.relay_operation(invite, home, operations.JOIN, replaces, remote_target(refer))
         if invite.fork is None or invite.final_status or invite.cancelled:
             return True
-        _forget_failed_offer(invite)
+        invite.discard_failed_fork()  # the policy can anchor only a request that has no fork
         if outcome.status == _STATUS_CONSULTATION_CANCELLED:
             invite.forwarding.header_changes().remove(b"Replaces")
             await invite.pause(INVITE_DELAY_AFTER_CANCEL_S)
             break
     invite.forwarding.topology_hiding_state = hiding_state
     return False
-
-
-def _forget_failed_offer(invite: ProxyRequest) -> None:
-    """Discard the fork of a failed offer, because the policy can anchor only a request that has no fork."""
-    assert invite.fork is not None
-    invite.fork.discard_failure_responses()
-    invite.fork.owner = None
-    invite.fork = None
 
 
 async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transferor_contact: bytes) -> None:

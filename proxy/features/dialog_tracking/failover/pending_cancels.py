@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from proxy.core.branch import Branch
-from proxy.core.branch_states import CANCEL_TIMEOUT_TIMER_ID, FINAL_RESPONSE_RECEIVED
+from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.next_hop.reconnecting_phones import LastMessage, send_last_message
@@ -20,7 +20,6 @@ from proxy.dialog.view import DialogView
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import address_from_sockaddr
-from proxy.transaction.states import TransactionState
 from proxy.transaction.timers import TimerOwner
 
 _PARTS: Final = (b"request", b"to", b"socket", b"user", b"contact")
@@ -37,7 +36,7 @@ def stage_pending_cancels(dialog: Dialog, fork: Fork, answering: Branch | None) 
             cancel = fork.build_branch_cancel(branch, answering is not None)
             if not branch.has_provisional_response and _may_ring_through_peer(dialog):
                 send_last_message(fork.worker, cancel)
-                _stop_retransmissions(fork.worker, branch)
+                branch.stop_retransmissions(fork.worker)
             socket = listeners[cancel.listener].hostport_with_uri_params
             values = cancel.datagram, cancel.address.sockaddr, socket, cancel.user_uri, cancel.contact
             if len(encoded) + sum(map(len, values)) < _MAX_FIELD_BYTES:
@@ -70,14 +69,6 @@ def forget_pending_cancels(call: Dialog) -> None:
 def _may_ring_through_peer(dialog: Dialog) -> bool:
     """Return True if a CANCEL must not wait for a provisional response, because an unreachable peer may have had it."""
     return dialog.store.rules.is_anycast_cluster and dialog.store.may_lack_peer_changes()
-
-
-def _stop_retransmissions(worker: WorkerContext, branch: Branch) -> None:
-    """Stop sending a cancelled INVITE. A copy that arrived after its CANCEL would ring for ever."""
-    client, layer = branch.client_transaction, worker.transaction_layer
-    if client is not None and client.state == TransactionState.CALLING:
-        client.state = TransactionState.PROCEEDING
-        layer.timers.start(worker.now, layer.transaction_timeout_s, branch, CANCEL_TIMEOUT_TIMER_ID)
 
 
 def _may_be_ringing(branch: Branch) -> bool:
