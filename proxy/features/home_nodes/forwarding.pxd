@@ -28,7 +28,7 @@ cdef class RegistrarNodeRouter(Feature):
     cpdef on_unsigned_route_header(self, object request)
     cpdef object on_request(self, object request, object policy)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
-    @cython.locals(flows=list, targets=list, flow=Target, fallback=Target)
+    @cython.locals(flows=list, targets=list, flow=Target, target=Target, fallback=Target)
     cpdef Target route_binding(self, WorkerContext worker, object message, bytes called_uri, Target phone)
     @cython.locals(flows=list, flow=Target)
     cdef list _list_flows(self, WorkerContext worker, Target phone)

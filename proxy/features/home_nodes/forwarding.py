@@ -118,9 +118,10 @@ class RegistrarNodeRouter(Feature):
             if flow.origin in self.peer_addresses:
                 may_give_up = flow is not flows[-1] and flow.push_notification_data is None
                 parameters = b";binding=" + _identify_flow(flow) + (_FAILOVER_ROUTE_PARAM if may_give_up else b"")
-                targets.append(self._target_via_home_node(flow, message, called_uri, parameters))
+                target = self._target_via_home_node(flow, message, called_uri, parameters)
                 if flow is not flows[-1]:
-                    targets[-1].response_timeout_s = _RESPONSE_TIMEOUT_S
+                    target.response_timeout_s = _RESPONSE_TIMEOUT_S
+                targets.append(target)
             elif len(flows) == 1 or flow.push_notification_data is not None or is_reachable(worker, flow):
                 has_local_flow = True
                 targets.append(flow)
