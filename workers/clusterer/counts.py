@@ -92,7 +92,7 @@ class CallAndRateCountReplicator:
         has_more = False
         for cluster_id, cluster in self._clusters.items():
             for site in self._sites.get(cluster_id, ()):
-                _drop_counts_of_replaced_nodes(cluster, site)
+                _drop_counts_of_replaced_nodes(cluster, site, now)
             updates = cluster.profile_and_rate_limit_counts.drain_peer_count_updates(COUNTS_FROM_PEERS_PER_BATCH, now)
             has_more |= len(updates) == COUNTS_FROM_PEERS_PER_BATCH
             if updates:
@@ -302,11 +302,14 @@ class ActiveCallCounter:
         return False
 
 
-def _drop_counts_of_replaced_nodes(cluster: Cluster, site: Iterable[int]) -> None:
-    """Stop counting a failed node's calls if another node of its site is up, because that one reports them too."""
+def _drop_counts_of_replaced_nodes(cluster: Cluster, site: Iterable[int], now: int) -> None:
+    """Stop counting a failed node's calls if another node of its site is up, because that one reports them too.
+
+    A node that returns sends its counts before it counts as up here, so its heartbeats suffice.
+    """
     is_up = {node: bool(link.next_hop_node_id) for node in site if (link := cluster.link_by_peer.get(node))}
     for node in is_up if any(is_up.values()) else ():
-        if not is_up[node]:
+        if not is_up[node] and not cluster.membership.is_peer_alive(node, now):
             cluster.profile_and_rate_limit_counts.drop_node_counts(node)
 
 
