@@ -32,6 +32,7 @@ from proxy.dialog.replication.replication_wait import RecentlySeenMessages
 from proxy.dialog.states import DialogState
 from proxy.errors import SipherdError
 from proxy.features.dialog_tracking.failover.unreplicated import UnreplicatedDialogFilter
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.stored_requests.request_store import make_stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
@@ -250,12 +251,14 @@ class AnycastRouter:
         """Return the node that runs a transfer in a BYE's call; 0 if there is none.
 
         A transferor hangs up as soon as it is notified, when this node's record may not show the transfer yet. The BYE
-        would then disconnect the transferee.
+        would then disconnect the transferee. A worker to which the kernel has not steered the call has not seen its
+        REFER, and must assume one.
         """
         if dialog is None:
             return 0
         is_referred = self.referred_calls.contains((bye.call_id, b""), self.worker.now)
-        return dialog.node if is_referred or dialog.transfer_state else 0
+        is_steered = self.worker.features[PolicyServices].is_call_id_owned_by_worker(bye.call_id)
+        return dialog.node if is_referred or dialog.transfer_state or not is_steered else 0
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
         """Return True if a CANCEL, re-INVITE or REFER belongs to a dialog that has not been replicated here yet."""

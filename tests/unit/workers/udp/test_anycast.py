@@ -11,6 +11,7 @@ import pytest
 from proxy.core.local_names import ServerIdentity
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.errors import BadClusterFrame
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.address import Address
 from proxy.sip.message import parse
@@ -170,6 +171,12 @@ def test_bye_of_a_transferor_follows_its_refer(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
     assert [node.receive(alice.in_dialog(method)) for method in ("BYE", "REFER", "BYE")] == [0, 1, 1]
+
+
+def test_bye_at_a_worker_that_cannot_have_seen_a_refer_goes_to_the_node_of_its_call(node):
+    node.flow.run(["reply bob 200", "ack alice"])
+    node.world.worker.features[PolicyServices].is_call_id_owned_by_worker = lambda _: False
+    assert node.receive(node.flow.phones["alice"].in_dialog("BYE")) == 1
 
 
 def test_initial_ack_stays_local_even_with_large_cseq(node):
