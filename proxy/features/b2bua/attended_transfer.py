@@ -141,10 +141,20 @@ def ask_transfer_target_for_sdp_offer(
             bridged_calls.store_transfer_and_update_timers(record, previous_state)
         return True
 
-    if target_call is None or not target_call.is_live or not target_call.update(store_offer_request):
+    if target_call is None or not target_call.is_live:
+        return False
+    # Writing the request again would override the changes that an anycast peer has made since.
+    if not _has_offer_request(target_call, dialog_key, transfer_state) and not target_call.update(store_offer_request):
         return False
     bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     return True
+
+
+def _has_offer_request(consultation: Dialog, dialog_key: bytes, transfer_state: TransferState) -> bool:
+    """Return True if a consultation call stores this round's request of the transfer in the dialog `dialog_key`."""
+    stored = None if consultation.bridge_state else consultation.transfer
+    round_number = transfer_state.sdp_renegotiation_count
+    return stored is not None and (stored.target_call_key, stored.sdp_renegotiation_count) == (dialog_key, round_number)
 
 
 class Consultation:
@@ -163,8 +173,17 @@ class Consultation:
         call = self._bridged_calls.load_dialog(self._state.target_call_key)
         if self._state.failure_reason or call is None or not call.is_live:
             self._clean_up()
-        elif self._transfer.leg(self._target).state is LegState.IDLE and self._is_awaited(call):
-            self._ask()
+        elif self._is_awaited(call):
+            leg = self._transfer.leg(self._target)
+            if leg.state is LegState.IDLE:
+                self._ask()
+            elif leg.open_offer is not None and self._has_lost_report(call):
+                self._on_result(b"", leg.open_offer)
+
+    def _has_lost_report(self, transfer_call: Dialog) -> bool:
+        """Return True if an anycast peer wrote the transfer last, and may have overridden the target's offer."""
+        rules = transfer_call.store.rules
+        return rules.is_anycast_cluster and transfer_call.owner_node != rules.node_id
 
     def _is_awaited(self, transfer_call: Dialog) -> bool:
         state = transfer_call.transfer or TransferState()

@@ -391,7 +391,9 @@ class BridgeManager(BridgedCalls, CallObserver):
             if transfer is None:
                 transfer = Transfer(self, dialog.key)
                 transfer.add_to_running_transfers()
-            transfer.set_transfer_state_fields()
+            # An anycast peer's notification can arrive before its change, which a write here would then override.
+            if dialog.next_check_at <= self.worker.wall:
+                transfer.set_transfer_state_fields()
             transfer.continue_attended_transfer()
             return
         if transfer is not None:

@@ -22,6 +22,8 @@ from loadtests.reliability.layouts.matrix import Matrix, add_options, count_user
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import Address
+from proxy.cluster.frames import decode_frame
+from proxy.cluster.messages import FrameKind
 from tests.simulation.nodes.__main__ import TMPFS_DIR
 from tests.simulation.nodes.network import LATENCY_S
 from tests.support.cluster.simulated_machine import Machine
@@ -52,6 +54,7 @@ class SimulatedDeployment(Deployment):
         super().__init__(layout, directory, machine.scheduler, seed)
         self.machine = machine
         self._is_site_link_up = True
+        self.replication_lag_s = 0.0  # a busy clusterer sends changed records later than its other frames
         database_url = f"sqlite:///{directory}/sipherd.db"
         self.nodes = {number: self._create_node(number, database_url) for number in layout.nodes}
         machine.node = self.nodes[1]
@@ -97,7 +100,8 @@ class SimulatedDeployment(Deployment):
     def send_frame(self, sender: SimulatedNode, peer: int, frame: bytes) -> None:
         """Deliver a cluster frame."""
         if self._is_site_link_up or self.layout.place_of(peer) == self.layout.place_of(sender.number):
-            self.scheduler.call_later(CLUSTER_LATENCY_S, self.nodes[peer].receive_frame, frame)
+            lag_s = self.replication_lag_s and self.replication_lag_s * (decode_frame(frame).kind == FrameKind.DATA)
+            self.scheduler.call_later(CLUSTER_LATENCY_S + lag_s, self.nodes[peer].receive_frame, frame)
 
     def start(self, node: int) -> None:
         self.nodes[node].start()

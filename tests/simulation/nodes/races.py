@@ -130,6 +130,23 @@ async def retrieve_at_other_node(case: Case) -> None:
     await case.talk(retrieving, parked)
 
 
+async def retrieve_with_slow_replication(case: Case) -> None:
+    """Each node notifies the other before its change has arrived there. Neither may override that change."""
+    for lag_s in (0.07, 0.15, 0.3):
+        phone, colleague, slot = await case.phone(0), await case.phone(1), case.new_number("7", 4)
+        parked, transferor = await case.connect(case.carrier(0), phone)
+        await case.refer(transferor, slot)
+        await Sleep(2)
+        case.deployment.replication_lag_s = lag_s
+        # The parked party's SDP cannot answer an offer with another codec, so the retrieving phone is asked for one.
+        colleague.sdp = colleague.sdp.replace("RTP/AVP ", "RTP/AVP 9 ")
+        before, retrieving = parked.received_reinvite_count, case.dial(colleague, slot)
+        await expect("the parked caller to be connected", lambda x=parked, n=before: x.received_reinvite_count > n, 4)
+        await Sleep(3)
+        case.deployment.replication_lag_s = 0.0
+        await case.talk(retrieving, parked)
+
+
 RACES: Final[list[tuple[str, Race]]] = [
     *product(("anycast", "sites"), [call_new_binding]),
     *(("anycast", partial(return_with_ended_calls, absence_s=seconds)) for seconds in (1, 20)),
@@ -139,6 +156,7 @@ RACES: Final[list[tuple[str, Race]]] = [
     ("anycast", reject_during_detection),
     ("anycast", lose_ringing),
     ("anycast", retrieve_at_other_node),
+    ("anycast", retrieve_with_slow_replication),
 ]
 
 
