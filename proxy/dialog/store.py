@@ -170,10 +170,6 @@ class DialogStore:
         """Return True while another node may know more about a call than this one, from its first missed heartbeats."""
         return self.cluster is not None and self.cluster.peer_sync_state() != PEERS_IN_SYNC
 
-    def is_known_to_peers(self, created_ms: int) -> bool:
-        """Return True if a call that began at this time may have been replicated."""
-        return DialogReplicationTimestamps(self.table).is_call_known_to_peers(created_ms)
-
     def has_lost_peer(self) -> bool:
         """Return True while this node waits for the changes of a peer that has counted as unreachable."""
         return self.cluster is not None and self.cluster.peer_sync_state() not in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)

@@ -23,6 +23,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog.encoding.optional_fields import CSEQ_GAPS_FIELD
+from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.view import Party
 from proxy.limits.bounds import MAX_CSEQ, MAX_CSEQ_TO_GATEWAY
 from proxy.versions.hlc import version_timestamp_ms
@@ -159,7 +160,7 @@ def skip_peer_cseqs(recipient: Party, bye_cseq: int) -> int:
     store = getattr(recipient.dialog, "store", None)  # a snapshot has none
     if store is None or not store.may_lack_peer_changes():
         return bye_cseq
-    is_shared = store.is_known_to_peers(recipient.dialog.created_ms)
+    is_shared = DialogReplicationTimestamps(store.table).is_call_known_to_peers(recipient.dialog.created_ms)
     return add_bye_gap(recipient, bye_cseq) if is_shared or store.is_split_brain() else bye_cseq
 
 

@@ -63,9 +63,7 @@ from proxy.dialog.encoding.layout import (
     INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLEE_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
@@ -80,10 +78,7 @@ from proxy.dialog.encoding.layout import (
     LEG_FLAGS_OFFSET,
     LEG_HEADER_BYTES,
     LEG_NAT_ADDRESS_INDEX,
-    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
     LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-    LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
-    LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     LEG_ROUTES_INDEX,
     LEG_SDP_INDEX,
     LEG_SOCKET_INDEX,
@@ -125,6 +120,7 @@ from proxy.dialog.replication.outcome_certainty import (
     confidence_that_call_was_answered,
 )
 from proxy.dialog.replication.split_merge import (
+    CSEQ_FIELD_OFFSETS_BY_DIRECTION,
     compare_different_answers,
     is_late_answer,
     with_cseqs_of_bridge,
@@ -156,21 +152,6 @@ STATE_DELETED = int(DialogState.DELETED)
 # how long a call that ends through a merge is kept, for late messages
 _ENDED_DIALOG_RETENTION_S = 5
 _DIALOG_TIMER_NEVER_DUE = NO_DEADLINE
-# for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
-_CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
-    (
-        LEG_CALLER_CSEQ_OFFSET,
-        LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
-        LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
-        LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
-    ),
-    (
-        LEG_CALLEE_CSEQ_OFFSET,
-        LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-        LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
-        LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
-    ),
-)
 _FIELDS_BY_MERGE_RULE = {rule: list_fields_merged(rule) for rule in MergeRule}
 _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
@@ -511,7 +492,7 @@ def _copy_higher_cseqs(mutable_record: bytearray, leg_offset: int, loser: bytes,
     During a network partition both nodes send pings, and each request from a party reaches only one
     node.
     """
-    for last, generated, base, previous in _CSEQ_FIELD_OFFSETS_BY_DIRECTION:
+    for last, generated, base, previous in CSEQ_FIELD_OFFSETS_BY_DIRECTION:
         put_u32(
             mutable_record,
             leg_offset + last,

@@ -6,16 +6,39 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Final
 
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.encoding.header import leg_offset_at
-from proxy.dialog.encoding.optional_fields import MEDIA_NODE_FIELD, ROUTED_TWICE_FIELD, MergeRule, list_fields_merged
+from proxy.dialog.encoding.optional_fields import (
+    BRIDGE_FIELD,
+    MEDIA_NODE_FIELD,
+    ROUTED_TWICE_FIELD,
+    MergeRule,
+    list_fields_merged,
+)
 from proxy.dialog.encoding.record import find_leg_offset, read_leg_field
-from proxy.dialog.legs.cseq_shift import continue_cseq_after_transfer, last_sent_cseq
+from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.states import DialogState
-from proxy.dialog.view import DialogView
+from proxy.errors import CorruptRecord
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+
+# for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
+CSEQ_FIELD_OFFSETS_BY_DIRECTION: Final = (
+    (
+        layout.LEG_CALLER_CSEQ_OFFSET,
+        layout.LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
+        layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET,
+        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET,
+    ),
+    (
+        layout.LEG_CALLEE_CSEQ_OFFSET,
+        layout.LEG_OWN_CSEQ_TO_CALLER_OFFSET,
+        layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET,
+        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
+    ),
+)
 
 
 def compare_different_answers(first: bytes, second: bytes) -> int:
@@ -71,17 +94,21 @@ def with_cseqs_of_bridge(loser: bytes, winner: bytes) -> bytes:
     The loser's last received CSeq is that of the party that has left. Merged as it is, it would make the requests of
     the new party look like retransmissions, which get a CSeq that has been used.
     """
-    bridged, outdated = DialogView(b"", winner), DialogView(b"", loser)
-    bridge = bridged.bridge
-    if bridge is None or not bridge.bridged_dialog_key:
+    try:
+        bridge, outdated = (Bridge.decode(read_optional_field_value(each, BRIDGE_FIELD)) for each in (winner, loser))
+    except CorruptRecord:  # a peer's record must not stop the replication
         return loser
-    if outdated.bridge is not None and outdated.bridge.bridged_dialog_key == bridge.bridged_dialog_key:
+    leg, loser_leg = find_leg_offset(winner, bridge.callee_tag), find_leg_offset(loser, bridge.callee_tag)
+    if bridge.bridged_dialog_key in (b"", outdated.bridged_dialog_key) or min(leg, loser_leg) < 0:
         return loser
-    remaining, before = (each.find_party(bridge.callee_tag, not bridge.has_caller_left) for each in (bridged, outdated))
-    if remaining is None or before is None:
-        return loser
-    continue_cseq_after_transfer(before, last_sent_cseq(before), remaining.other.cseq)
-    return outdated.encoded_record
+    fields = CSEQ_FIELD_OFFSETS_BY_DIRECTION[0 if bridge.has_caller_left else 1]
+    received, own, base, _ = (get_u32(loser, loser_leg + field) for field in fields)
+    last_sent = own + max(received - base, 0) if own else received
+    new_party_cseq, draft = get_u32(winner, leg + fields[0]), bytearray(loser)
+    # as `continue_cseq_after_transfer` has done in the winner
+    for field, value in zip(fields, (new_party_cseq, max(last_sent, new_party_cseq), new_party_cseq, 0), strict=True):
+        put_u32(draft, loser_leg + field, value)
+    return bytes(draft)
 
 
 def with_moved_media(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
