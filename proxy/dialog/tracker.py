@@ -67,6 +67,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64
     from proxy.sip.grammar import slice_bytes
 
+PLACEHOLDER_DIALOG_ID = b"0"  # in the Record-Route of a pass that does not track the call; it matches no dialog
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
 _MAX_URI_BYTES = MAX_DIALOG_URI_BYTES
@@ -358,6 +359,8 @@ class DialogTracker:
         key = dialog_key(message.call_id, caller_tag)
         dialog = self.get_dialog(key)
         if dialog_id and (dialog is None or dialog.did != dialog_id):
+            if dialog_id == PLACEHOLDER_DIALOG_ID:
+                return None
             current, dialog = dialog, self.get_dialog(key + b"\0" + dialog_id)
             if dialog is None and current is not None and current.get_optional_field(ANY_DIALOG_ID_FIELD):
                 dialog = current

@@ -29,6 +29,7 @@ from proxy.core.request import ServerRequest
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
 from proxy.dialog.legs.remote_phones import RemotePhone
+from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
 from proxy.limits import causes
 from proxy.registrar.lookup import Target, lookup, target_for
 from proxy.registrar.second_flow import find_second_flow
@@ -46,7 +47,6 @@ _OPERATION_PATTERN = re.compile(rb";op=([a-z]+)((?:\.(?:[0-9a-f]{2})*)*)(?=;home
 _FAILOVER_ROUTE_PARAM = b";failover"  # the phone has another flow, so the home node must not wait long
 # Request-URI parameter that selects a single push-woken phone
 _PUSH_TOKEN_HASH_URI_PARAM = b";woken="
-PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
 _RESPONSE_TIMEOUT_S = 2.0  # if the phone has another flow; a live home node sends 100 Trying within 200 ms
 _LAST_HOME_TIMEOUT_S = 4.0  # covers a failover at that site, and the INVITE's retransmission after 3.5 s
 

@@ -27,10 +27,10 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
     FLAG_CALLER_TLS_VERIFIED,
 )
+from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.protected import (
     GatewayAndTrustedAddresses,
     canonical_host,

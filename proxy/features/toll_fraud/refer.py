@@ -13,10 +13,10 @@ from typing import Any, Final
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.billing.rejection_sources import REJECTED_FORBIDDEN_REFER
+from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
 from proxy.dialog.view import Party
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
-from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
 from proxy.features.toll_fraud.parties import are_in_same_tenant, initial_host_of, verified_aor
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, normalize_host_of_address

@@ -45,7 +45,7 @@ from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.dialog.timers.removal import is_dialog_removable
 from proxy.dialog.timers.session_timers import SessionTimer, encode_session_timers
 from proxy.dialog.timers.sweep import DialogSweep
-from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID, DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import LockTimeout, PolicyAborted, TableFull, UnknownDialogProfile
@@ -198,6 +198,7 @@ def test_other_dialog_id_matches_only_a_call_that_a_failed_node_may_have_forward
         dialog.update_or_retry(type(dialog).put_optional_field, ANY_DIALOG_ID_FIELD, b"1")
     matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2), b"0123456789abcdef")
     assert (matched and matched.did) == (dialog.did if accepts_any_id else None)
+    assert trackers.one.match_dialog(in_dialog_request(b"BYE", 2), PLACEHOLDER_DIALOG_ID) is None
 
 
 def test_long_uris_and_routes_are_limited_to_what_peers_accept(trackers):

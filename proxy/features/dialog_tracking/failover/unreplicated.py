@@ -21,12 +21,12 @@ from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.replication.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
+from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
 from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state, restore_forwarding_state
 from proxy.features.dialog_tracking.in_dialog.cseq import (
     store_cseq_offset_of_initial_invite,
     translate_in_dialog_request_cseq,
 )
-from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
 from proxy.sip.header_ids import RECORD_ROUTE
