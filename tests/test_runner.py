@@ -1,4 +1,4 @@
-"""./test repeats only server tests, reports totals, selects tests by a change, and limits the time of a test."""
+"""./test repeats no test, reports totals, selects tests by a change, and limits the time of a test."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ getconf() {{ echo 0; }}
 def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess.CompletedProcess[str]:
     """Run ./test, reduced to the group of one directory, on a test that fails only once."""
     script = (ROOT / "test").read_text().replace("\\\n", "")
-    script = re.sub(rf"(?m)^    +(?:server_)?group (?=\w)(?!\w+ \d+ \S+ {test_directory}$).*", ":", script)
+    script = re.sub(rf"(?m)^    +group (?=\w)(?!\w+ \S+ {test_directory}$).*", ":", script)
     (directory / "test").write_text(script)
     (directory / ".ci").mkdir()
     (directory / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
@@ -56,25 +56,17 @@ def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess
     (directory / "pytest.ini").write_text("[pytest]\naddopts = --disable-plugin-autoload")
     (directory / "tests/__init__.py").touch()
     shutil.copy(ROOT / "tests/outcome_log.py", directory / "tests")
-    return subprocess.run(
-        ["env", "-u", "SIPHERD_NO_REPEATS", "bash", "test"], cwd=directory, capture_output=True, text=True, check=False
-    )
+    return subprocess.run(["bash", "test"], cwd=directory, capture_output=True, text=True, check=False)
 
 
-def test_server_test_is_repeated_and_listed(tmp_path):
-    done = run_script_on_flaky_test(tmp_path, "tests/storage")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stderr.splitlines()[-1] == "    tests/storage/test_one.py::test_flaky"
-    assert done.stdout.splitlines()[-1] == "1 passed, 0 failed, 1 skipped"
-    skipped = (tmp_path / "build/skipped-tests.txt").read_text()
-    assert skipped == "tests/storage/test_one.py::test_skipped (no such program)\n"
-
-
-def test_other_failure_is_final(tmp_path):
-    done = run_script_on_flaky_test(tmp_path, "tests/shm")
+@pytest.mark.parametrize("directory", ["tests/storage", "tests/shm"], ids=["with servers", "without servers"])
+def test_failure_is_final_and_counted(tmp_path, directory):
+    done = run_script_on_flaky_test(tmp_path, directory)
     assert done.returncode == 1
-    assert done.stderr.splitlines()[-1] == "==> Failed: pytest -q tests/shm; "
+    assert done.stderr.splitlines()[-1] == f"==> Failed: pytest -q {directory}; "
     assert done.stdout.splitlines()[-1] == "0 passed, 1 failed, 1 skipped"
+    skipped = (tmp_path / "build/skipped-tests.txt").read_text()
+    assert skipped == f"{directory}/test_one.py::test_skipped (no such program)\n"
 
 
 SOURCES = {
