@@ -12,6 +12,7 @@ import pytest
 
 from loadtests.nodes.servers import PROJECT_ROOT
 from tests.simulation.billing.simulation import DIMENSIONS, Scenario, Simulation
+from tests.support.sizes import sized
 
 
 def choose_scenarios() -> Iterator[Scenario]:
@@ -46,7 +47,10 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
 
 @pytest.mark.parametrize(
     "arguments",
-    ["0-9 107 420060 --whole-nodes", "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes"],
+    [
+        f"0-{sized(1, full=9)} 107 420060 --whole-nodes",
+        "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes",
+    ],
     ids=["whole nodes", "failing writes"],
 )
 def test_cdrs_agree_with_the_carriers_in_a_separate_process(arguments: str) -> None:

@@ -36,11 +36,11 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
 @pytest.mark.parametrize(
     "seeds",
     [
-        f"0-{sized(9, full=19)}",
-        f"20-{sized(49, full=99)} --short",
-        f"0-{sized(5, full=49)} --short --faults=pause,restart",
+        f"0-{sized(2, full=19)}",
+        f"20-{sized(27, full=99)} --short",
+        f"0-{sized(2, full=49)} --short --faults=pause,restart",
         f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",
-        f"0-{sized(5, full=99)} --faults=links {sized('--short', full='')}",
+        f"0-{sized(2, full=99)} --faults=links {sized('--short', full='')}",
     ],
 )
 def test_ledger_agrees_with_the_nodes(simulate, seeds):
@@ -143,7 +143,7 @@ def test_every_feature_works_in_layout(simulate, layout):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", sized(["pair", "cold-standby", "anycast", "own-addresses"], full=LAYOUTS))
 def test_call_that_repeats_the_identifiers_of_another_is_billed(simulate, layout):
     faults = sized([LAYOUTS[layout].faults[0]], full=["none", *LAYOUTS[layout].faults])
     result = simulate("--quick", "--scenarios=fraud", "--layouts", layout, "--faults", *faults, module="layouts")
@@ -244,7 +244,7 @@ def test_the_right_node_holds_the_lease(simulate):
 
 def test_some_node_serves_on_ordinary_networks(simulate):
     former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472", "121266", "130204")
-    result = simulate("--pairs", f"0-{sized(9, full=499)}", *former_failures, module="availability")
+    result = simulate("--pairs", f"0-{sized(1, full=499)}", *former_failures, module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 
 

@@ -60,7 +60,7 @@ def test_all_nodes_check_first_and_the_active_one_reloads_last(tmp_path, holder,
 @each_change
 @pytest.mark.parametrize("undo", [False, True])
 def test_second_run_finishes_one_that_was_interrupted_at_any_step(tmp_path, holder, size, needs_restart, undo):
-    for position in count(0, 2):
+    for position in count(0, sized(5, full=2)):
         cluster = SimulatedCluster(tmp_path / str(position), holder, size)
         old = change(cluster.nodes[1], 7)
         cluster.apply()

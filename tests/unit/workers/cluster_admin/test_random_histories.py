@@ -229,7 +229,7 @@ class History:
                         self.stash()
 
 
-@pytest.mark.parametrize("seed", range(sized(12, full=300)))
+@pytest.mark.parametrize("seed", range(sized(3, full=300)))
 def test_no_edit_is_lost_without_a_refusal_and_every_result_is_true(tmp_path, monkeypatch, seed):
     history = History(tmp_path, seed, monkeypatch)
     history.play(40)
