@@ -54,7 +54,8 @@ async def register_everywhere(case: Case, uses_outbound: bool) -> None:
     await case.checkpoint()
     # Nodes that share their bindings have one for this Contact, and calls pass the node of its last REGISTER.
     has_one_binding = case.deployment.layout.has_own_addresses and not uses_outbound
-    await _expect_keepalive(phone, phone.server if has_one_binding else case.carrier(0).server)
+    if not has_one_binding or case.deployment.is_serving(case.deployment.serving[phone.place]):
+        await _expect_keepalive(phone, phone.server if has_one_binding else case.carrier(0).server)
     await case.talk(*await case.connect(case.carrier(0), phone))
     if phone.incoming_calls:
         raise Failure("the phone rang twice")

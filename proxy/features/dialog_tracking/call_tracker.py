@@ -59,6 +59,7 @@ from proxy.features.dialog_tracking.in_dialog.gateway_legs import (
 from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from proxy.features.dialog_tracking.in_dialog.overtaken_requests import OvertakenRequests
 from proxy.features.dialog_tracking.in_dialog.target_refresh import check_sender
+from proxy.features.home_nodes.operations import belongs_to_replica
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -266,6 +267,8 @@ class CallTracker(DialogObserver):
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
         transaction, and return it.
         """
+        if belongs_to_replica(self.worker, response):
+            return response
         if (translated := self.bridged_calls.rewrite_response_for_other_leg(response)) is not None:
             message: Message = translated
             return message
@@ -280,11 +283,12 @@ class CallTracker(DialogObserver):
         """Handle a response that matches no transaction, in case it belongs to a bridged call.
         Return True if it was consumed.
         """
-        return self.bridged_calls.on_unmatched_response(response)
+        return not belongs_to_replica(self.worker, response) and self.bridged_calls.on_unmatched_response(response)
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""
-        if response.status > 100 and response.cseq_method in ("INVITE", "UPDATE", "BYE"):
+        is_relevant = response.status > 100 and response.cseq_method in ("INVITE", "UPDATE", "BYE")
+        if is_relevant and not belongs_to_replica(self.worker, response):
             track_stateless_response(self, response, source, listener)
 
     # -- policy functions -------------------------------------------------------------------------

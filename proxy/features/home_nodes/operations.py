@@ -8,10 +8,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
+from proxy.sip.message import Message
 
 RETRIEVE: Final = b"retrieve"
 PICK_UP: Final = b"pickup"
@@ -39,6 +41,15 @@ def find_home_of_replica(worker: WorkerContext, call: Dialog) -> bytes:
     if router is None or not is_tracked_elsewhere(worker, call):
         return b""
     return router.peer_addresses.get(call.owner_node, b"")
+
+
+def belongs_to_replica(worker: WorkerContext, message: Message) -> bool:
+    """Return True if this node only passes a message on as a phone's home, although it has a replica of its call."""
+    tracker = worker.dialog_tracker
+    if tracker is None or RegistrarNodeRouter not in worker.features:
+        return False
+    calls = (tracker.get_dialog(dialog_key(message.call_id, tag)) for tag in (message.from_tag, message.to_tag))
+    return any(call is not None and find_home_of_replica(worker, call) for call in calls)
 
 
 def mask_call_id(request: ProxyRequest) -> None:

@@ -12,6 +12,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.failover.unreplicated import has_sdp_of_anchored_call
+from proxy.features.home_nodes.operations import belongs_to_replica
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor
 from proxy.features.media.receiving_leg import CallLegs, produce_sdp
 from proxy.sip.address import Address
@@ -33,6 +34,8 @@ def rewrite_sdp_for_stateless_forwarding(
     if message.method not in SIP_METHODS_WITH_SDP:
         return False
     if message.body_start == message.body_end and (message.method == "ACK" or MediaAnchor not in worker.features):
+        return False
+    if belongs_to_replica(worker, message):
         return False
     dialog = _find_message_dialog(worker, message)
     if _answers_forgotten_anchored_call(worker, message, dialog):

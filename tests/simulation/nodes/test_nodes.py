@@ -163,6 +163,12 @@ def test_call_through_the_home_of_its_callee_stays_with_the_node_that_tracks_it(
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_restarted_home_of_a_callee_does_not_take_over_its_ringing_calls(simulate):
+    cases = "--scenarios", "302", "late-ringing", "--faults=restart"
+    result = simulate("--quick", "--layouts=own-addresses", *cases, module="layouts")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_calls_survive_races_with_replication(simulate):
     result = simulate(module="races")
     assert result.returncode == 0, result.stdout + result.stderr
