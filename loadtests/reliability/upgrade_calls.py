@@ -159,8 +159,10 @@ def restore_as_new_version(server: UpgradableServer) -> bool:
 
 def run_calls_across_upgrade_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
-    (directory / "policy.py").write_text(POLICY)
-    server = UpgradableServer(directory, SETTINGS)
+    # A backup includes the modules below the configuration's directory, so the versions must be outside it.
+    (directory / "node").mkdir()
+    (directory / "node/policy.py").write_text(POLICY)
+    server = UpgradableServer(directory / "node", SETTINGS, directory / "programs")
     if args.first:
         server.installed_versions.install_from("1", args.first)
     else:

@@ -64,11 +64,11 @@ MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of 
 
 
 class UpgradableServer(Sipherd):
-    """A server that runs the version that the `current` symlink points to."""
+    """A server that runs the version that the `current` symlink points to. `programs` gets the versions."""
 
-    def __init__(self, directory: Path, settings: str = "") -> None:
+    def __init__(self, directory: Path, settings: str = "", programs: Path | None = None) -> None:
         super().__init__(directory, capacity=LOCATION_CAPACITY, settings=settings)
-        path = directory / "programs"
+        path = programs or directory / "programs"
         path.mkdir()
         self.installed_versions = InstalledSipherdVersions(path)
         self.source_root = self.installed_versions.current_symlink
