@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-GATES = ["debian-13", "full", "lowest-dependencies", "newest-python", "rtpengines", "sanitizers"]
+GATES = ["debian-13", "full", "lowest-dependencies", "newest-python", "rtpengines", "sanitizers", "upgrades"]
 
 
 class Checkout:
@@ -18,7 +18,7 @@ class Checkout:
         (root / ".ci").mkdir()
         for name in (".ci/gate", ".ci/prepare"):
             shutil.copy(ROOT / name, root / name)
-        for name in (".ci/chroot", ".ci/dependencies", ".ci/rtpengines", "test"):
+        for name in (".ci/chroot", ".ci/dependencies", ".ci/rtpengines", ".ci/upgrades", "test"):
             (root / name).write_text('#!/bin/sh\necho "$SIPHERD_FULL $0 $*" >>log\n. ./during-check\n')
             (root / name).chmod(0o755)
         (root / "during-check").write_text("true")
@@ -63,6 +63,7 @@ def test_checks_may_run_separately_and_each_runs_once(checkout):
         ".ci/dependencies python3.15 highest",
         ".ci/rtpengines",
         "./test --debug",
+        ".ci/upgrades",
     ]
 
 

@@ -48,7 +48,7 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
 @pytest.mark.parametrize(
     "arguments",
     [
-        f"0-{sized(1, full=9)} 107 420060 --whole-nodes",
+        f"0-{sized(0, full=9)} 107 420060 --whole-nodes",
         "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes",
     ],
     ids=["whole nodes", "failing writes"],

@@ -8,7 +8,8 @@ from typing import cast
 
 import pytest
 
-from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT, ClusterCallAndRateCounts
+from proxy.cluster.membership import Membership
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
@@ -22,7 +23,7 @@ from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, RateLimitTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
-from workers.clusterer.counts import CallAndRateCountReplicator
+from workers.clusterer.counts import CallAndRateCountReplicator, _drop_counts_of_replaced_nodes
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 
@@ -255,6 +256,17 @@ def test_restarted_clusterer_receives_peer_counts_again():
     sites.restart(1)
     sites.run(2_000)  # sooner than the periodic full update
     assert one.size() == 2
+
+
+@pytest.mark.parametrize(("heartbeat_age_ms", "count"), [(0, 5), (2_000, 0)], ids=["returning", "failed"])
+def test_counts_of_a_node_that_is_not_up_are_dropped_unless_it_is_returning(heartbeat_age_ms, count):
+    membership, counts = Membership(1, (3, 4), 1_500, False), ClusterCallAndRateCounts(10_000)
+    membership.peers[3].last_seen_at = 10_000 - heartbeat_age_ms
+    counts.on_counts_from_peer(3, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, KEY, 5)], 10_000)
+    links = {3: SimpleNamespace(next_hop_node_id=0), 4: SimpleNamespace(next_hop_node_id=4)}
+    cluster = SimpleNamespace(link_by_peer=links, membership=membership, profile_and_rate_limit_counts=counts)
+    _drop_counts_of_replaced_nodes(cluster, (3, 4), 10_000)
+    assert counts.get_count_of_peer(3, COUNT_KIND_DIALOG_PROFILE, KEY, 10_000) == count
 
 
 def test_profile_value_keeps_count_when_its_slot_changes():
