@@ -86,6 +86,11 @@ def known_failure(arguments: str, violation: str, cause: str):
             "under packet loss, keepalived takes the address from the standby twice before that has the lease",
         ),
         known_failure(
+            "340232 --faults=links",
+            "silent",
+            "a party whose own re-INVITE was lost rejects the move with 491, which then waits for its retransmission",
+        ),
+        known_failure(
             "321691",
             "answered by box",
             "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
