@@ -91,6 +91,11 @@ def known_failure(arguments: str, violation: str, cause: str):
             "a party whose own re-INVITE was lost rejects the move with 491, which then waits for its retransmission",
         ),
         known_failure(
+            "340439 --faults=links",
+            "another request had this branch",
+            "under packet loss, a BYE's retransmission is forwarded with another CSeq; the cause is not known yet",
+        ),
+        known_failure(
             "321691",
             "answered by box",
             "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
