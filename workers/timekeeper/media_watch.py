@@ -33,7 +33,7 @@ _RECHECK_INTERVAL_S: Final = 60.0  # between two rounds through the table
 _LOSSES_FOR_FULL_CHECK: Final = 3  # within a sample interval; rtpengine also drops single sessions that carry no RTP
 _FULL_CHECK_INTERVAL_S: Final = 2.0
 _FULL_CHECK_CALLS_PER_S: Final = 4_000  # lengthens that interval for a large table, which the check reads whole
-_FAILURE_COUNTERS: Final = (MEDIA_MOVES_STARTED, MEDIA_RELAY_TIMEOUTS)
+_FAILURE_COUNTERS: Final = (MEDIA_MOVES_STARTED, MEDIA_RELAY_TIMEOUTS, MEDIA_RELAYS_MARKED_DOWN)
 _CHECKS_PER_TICK: Final = 500
 _FAILED_RELAY_MEMORY_S: Final = 60.0
 _REMINDER_INTERVAL_S: Final = 1.0
@@ -61,8 +61,7 @@ class MediaWatch:
         self._calls_by_relay: dict[str, _RelayCalls] = {}  # of the last full check, while some of them wait
         self._failed_at_by_relay: dict[str, float] = {}
         self._cursor = self._recent_losses = 0
-        self._failure_counts = (0, 0)
-        self._marked_down_count = 0
+        self._failure_counts = (0, 0, 0)
         self._failed_at_ms = self._noticed_at_ms = 0
         self._ownership: tuple[int, int] | None = None
         self._sample_at = self._reminder_at = self._full_check_at = self._round_at = 0.0
@@ -107,11 +106,10 @@ class MediaWatch:
             self._ownership, self._needs_full_check, self._full_check_at = ownership, True, 0.0
             if is_takeover or outage.is_recent(wall_ms):
                 self._failed_at_ms, self._noticed_at_ms = outage.unattended_since_ms(wall_ms), wall_ms
-        marked_down = self._context.tables.process_table.counter_total(MEDIA_RELAYS_MARKED_DOWN)
-        self._needs_full_check |= marked_down > self._marked_down_count  # the samples may have none of its calls
-        self._marked_down_count = marked_down
-        started, timeouts = map(self._context.tables.process_table.counter_total, _FAILURE_COUNTERS)
-        (started_before, timeouts_before), self._failure_counts = self._failure_counts, (started, timeouts)
+        started_before, timeouts_before, marked_down_before = self._failure_counts
+        started, timeouts, marked_down = map(self._context.tables.process_table.counter_total, _FAILURE_COUNTERS)
+        self._failure_counts = started, timeouts, marked_down
+        self._needs_full_check |= marked_down > marked_down_before  # the samples may have none of that relay's calls
         if (losses := started - started_before) <= 0:
             return
         if not self._recent_losses:
