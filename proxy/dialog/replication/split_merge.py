@@ -1,6 +1,6 @@
 """Merges the outcomes of an answered call whose messages two disconnected nodes have shared (rule R24).
 
-`replica_merge.py` calls these functions only for such records, so they are not compiled.
+`replica_merge.py` calls these functions only for such records and for bridged calls, so they are not compiled.
 """
 
 from __future__ import annotations
@@ -94,8 +94,11 @@ def with_cseqs_of_bridge(loser: bytes, winner: bytes) -> bytes:
     The loser's last received CSeq is that of the party that has left. Merged as it is, it would make the requests of
     the new party look like retransmissions, which get a CSeq that has been used.
     """
+    bridge_field, outdated_field = (read_optional_field_value(each, BRIDGE_FIELD) for each in (winner, loser))
+    if bridge_field == outdated_field:  # as in nearly every merge of a bridged call
+        return loser
     try:
-        bridge, outdated = (Bridge.decode(read_optional_field_value(each, BRIDGE_FIELD)) for each in (winner, loser))
+        bridge, outdated = Bridge.decode(bridge_field), Bridge.decode(outdated_field)
     except CorruptRecord:  # a peer's record must not stop the replication
         return loser
     leg, loser_leg = find_leg_offset(winner, bridge.callee_tag), find_leg_offset(loser, bridge.callee_tag)

@@ -86,6 +86,7 @@ def move_link(
 def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPartyReference | None) -> Link:
     """Describe the leg `tag` of a call, which leads to `peer` in another call; None means music or hold."""
     peer_call = None if peer is None else _tracker_of(worker).get_dialog(peer.dialog_key)
+    lacks_peer_relay = peer_call is not None and not has_media_relay(peer_call)
     is_separate = False
     if (dialog.caller if tag == dialog.caller.tag else dialog.caller.other).is_in_call:
         profile, state = (
@@ -94,8 +95,8 @@ def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPar
         )
         # on shared ports, the transferor's audio would mix with the music
         is_separate = bool((profile and profile.is_encrypted) or (state and state.moh_call_key))
-        is_separate |= peer_call is not None and not has_media_relay(peer_call)
-    if peer is None or peer_call is None or has_media_relay(peer_call):
+        is_separate |= lacks_peer_relay
+    if peer is None or peer_call is None or not lacks_peer_relay:
         return Link(tag, peer_call is not None, None, is_separate)
     return Link(tag, False, _profile_without_relay(peer_call, peer), is_separate)
 
