@@ -99,7 +99,7 @@ class SharingTagManager:
         assert self.lease_keeper is not None
         has_changed = self.lease_keeper.tick(now, wall_time, self._local_virtual_ips)
         has_changed |= self.publish_tag_states()  # a peer's heartbeat may have changed one too
-        self.lease_keeper.publish_deadline(now)  # last, because it lets paused processes go on
+        self.lease_keeper.publish_deadline(now)  # last, because paused workers then resume
         return has_changed
 
     def list_address_obstacles(self, now: int) -> dict[str, str]:
@@ -167,7 +167,7 @@ class SharingTagManager:
             self.lease_keeper.request_tick()
 
     def _follow_addresses_without_cluster(self, wall_time: int) -> None:
-        """Let a tag follow its address while the database withholds the node list, so that the node can serve."""
+        """Set each tag from its virtual IP while the node list cannot be read, so that the node can serve."""
         known_tags = {name for cluster in self._clusters.values() for name in cluster.sharing_tags.names}
         for name in self._virtual_ip_by_tag.keys() - known_tags:
             is_local, tag = self._virtual_ip_by_tag[name] in self._local_virtual_ips, name.encode()
