@@ -180,7 +180,10 @@ class SharedClusterState:
         return self.arena.u64(_SHARING_TAG_CHANGE_COUNT_OFFSET)
 
     def lease_deadline_ms(self) -> int:
-        """Return the monotonic time until which no peer can have taken over this node's leases; 0 if it holds none."""
+        """Return the monotonic time until which no peer can have taken over this node's leases or its anycast calls.
+
+        Return 0 if the node has neither.
+        """
         deadline_ms: int = self.arena.u64(_LEASE_DEADLINE_OFFSET)
         return deadline_ms
 

@@ -8,29 +8,6 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink
 
 
-class OwnPause:
-    """Notices that this process has not run for a while. Its peers then drop their links, but have not failed."""
-
-    def __init__(self, silence_ms: int) -> None:
-        self._silence_ms = silence_ms
-        self._now: int | None = None
-        self._recovered_at = 0
-
-    def on_iteration(self, now: int) -> None:
-        """Note the time. The main loop runs at least once per heartbeat."""
-        if self._now is not None and now - self._now > self._silence_ms // 2:
-            self._recovered_at = now + self._silence_ms
-        self._now = now
-
-    def explains_lost_link(self, cluster: Cluster, node: int) -> bool:
-        """Return True if a peer still sends heartbeats, and has had no time to receive ours since the pause."""
-        return (
-            self._now is not None
-            and self._now < self._recovered_at
-            and cluster.membership.is_peer_alive(node, self._now)
-        )
-
-
 def is_looking_for_peers(cluster: Cluster, now: int) -> bool:
     """Return True in the first seconds after a start, while a missing peer may merely not have connected yet.
 

@@ -211,7 +211,7 @@ class ClustererProcess:
         self.process_context.heartbeat()
         self.table_change_ring.cancel_reader_wakeup(CHANGE_LOG_READER_ID_FOR_CLUSTER)
         now = monotonic_ms()
-        self.sharing_tag_manager.own_pause.on_iteration(now)
+        self.sharing_tag_manager.on_iteration(now)
         if self.table_change_ring_eventfd in ready_sockets:
             self.next_tick_at = min(self.next_tick_at, max(now, self.replication_loop_pacer.next_tick_at))
         if self.sharing_tag_manager.ip_address_monitor_fd in ready_sockets or now >= self.next_sharing_tag_check_at:

@@ -17,7 +17,8 @@ from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH, NODE_ID_MASK_IN_TAG_EPOCH
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
-from workers.clusterer.failed_peers import OwnPause, find_successor, is_looking_for_peers, list_failed_peers
+from workers.clusterer.anycast_duties import AnycastDuties
+from workers.clusterer.failed_peers import is_looking_for_peers
 from workers.clusterer.lease.keeper import LeaseKeeper
 from workers.clusterer.lease.status import describe_reason
 from workers.clusterer.topology import ClusterTopology
@@ -51,7 +52,7 @@ class SharingTagManager:
         self._clusters_with_restored_tags: set[int] = set()
         self._next_deletion_cutoff_update_ms = self._last_tick_at = 0
         self._started_at: int | None = None
-        self.own_pause = OwnPause(process_context.config.cluster.silence_ms)
+        self._anycast_duties = AnycastDuties(cluster_state)
         self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
     def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
@@ -191,13 +192,20 @@ class SharingTagManager:
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
                     cluster.activate_sharing_tag(name, now, wall_time)
 
+    @property
+    def _anycast_cluster(self) -> Cluster | None:
+        return self._clusters.get(self._config.cluster.id) if self._config.cluster.anycast else None
+
+    def on_iteration(self, now: int) -> None:
+        """Record that the main loop runs, before it does anything else."""
+        if cluster := self._anycast_cluster:
+            self._anycast_duties.update(cluster, now)
+
     def adopt_failed_peers(self) -> None:
         """Take over the duties of failed anycast peers, which no tag can follow, or return them."""
-        cluster = self._clusters.get(self._config.cluster.id)
-        if self._config.cluster.anycast and cluster and not is_looking_for_peers(cluster, self._last_tick_at):
-            nodes = list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
-            nodes = [node for node in nodes if not self.own_pause.explains_lost_link(cluster, node)]
-            if self._cluster_state.set_adopted_nodes(nodes):
+        if cluster := self._anycast_cluster:
+            nodes = self._anycast_duties.list_peers_to_adopt(cluster, self._last_tick_at)
+            if nodes is not None and self._cluster_state.set_adopted_nodes(nodes):
                 self._log.notice("acting for failed nodes", nodes=" ".join(map(str, nodes)) or "none")
 
     def publish_tag_states(self) -> bool:

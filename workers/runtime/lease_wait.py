@@ -1,5 +1,7 @@
 """Holds a process back after a pause, until the clusterer has confirmed that this node still has its leases.
 
+An anycast node has no lease, but waits in the same way for its peers' changes (workers/clusterer/anycast_duties.py).
+
 A process that has kept running ignores the deadline, because the clusterer revokes a lease itself. Otherwise a slow or
 restarting clusterer would stop the service.
 """

@@ -42,7 +42,8 @@ cdef class WorkerEventLoop:
     cdef dict active_dns_lookups, waiting_lookups_by_dns_query
     cdef readonly FloodGuard flood_guard
     cdef public LeaseFence lease_fence
-    cdef public object is_awaiting_peers
+    cdef public object cluster_wait
+    cdef public bint is_held_back
     cdef readonly list timeout_check_callbacks
     cdef double next_timeout_check_at
     cdef readonly list once_per_second_tasks

@@ -34,6 +34,7 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import QueuedOutgoingDatagram
 from proxy.transaction.states import TransactionEvent
 from workers.system.wakeups import ChangeLogNotifier
+from workers.udp.cluster_wait import ClusterWait
 from workers.udp.departed_address import has_address_departed
 from workers.udp.lease_fence import LeaseFence
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
@@ -112,7 +113,8 @@ class WorkerEventLoop:
         self.background_steps: dict[object, Callable[[], bool]] = {}
         self.flood_guard: FloodGuard | None = None
         self.lease_fence: LeaseFence | None = None  # None unless a sharing tag has a virtual IP
-        self.is_awaiting_peers: Callable[[], bool] | None = None  # after a start, until it has returned False
+        self.cluster_wait: ClusterWait | None = None  # None without a cluster
+        self.is_held_back = True  # after a start or a pause, until `cluster_wait` lets the worker run
         self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
         self.once_per_second_tasks: list[Callable[[], None]] = []
         self.next_timeout_check_at = self.next_once_per_second_run_at = 0.0  # iterations may be much more frequent
@@ -218,10 +220,11 @@ class WorkerEventLoop:
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
         self.last_iteration_at = self.worker.now
-        if self.is_awaiting_peers is not None and not self.is_awaiting_peers():
-            self.is_awaiting_peers = None
-        is_awaiting_lease = self.lease_fence is not None and self.lease_fence.must_wait(self.worker.now)
-        if self.is_awaiting_peers is None and not is_awaiting_lease:
+        if self.is_held_back:
+            self.is_held_back = self.cluster_wait is not None and self.cluster_wait.must_wait(self.worker.now)
+        if not self.is_held_back:
+            if self.lease_fence is not None:
+                self.lease_fence.follow_sharing_tags()
             return True
         self.timers_resume_at, self.has_unread_datagrams = self.worker.now + _TIMER_DELAY_AFTER_STALL_S, False
         self.must_pause_briefly = True
@@ -350,8 +353,9 @@ class WorkerEventLoop:
         """
         if self.timers_resume_at <= self.last_iteration_at:  # a series of stalls must not stop the timers
             self.timers_resume_at = self.worker.now + _TIMER_DELAY_AFTER_STALL_S
-        if self.lease_fence is not None:
-            self.lease_fence.resumed_at = self.worker.now
+        if self.cluster_wait is not None:
+            self.cluster_wait.resumed_at = self.worker.now
+            self.is_held_back = True
         self.backlog_monitor.on_pause(stalled_s, self.worker.now)
         if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S:
             self._discard_stale_datagrams(stalled_s)

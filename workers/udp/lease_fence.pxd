@@ -11,6 +11,5 @@ cdef class LeaseFence:
     cdef readonly object held_datagrams
     cdef long long change_count
     cdef readonly bint is_restricting
-    cdef public double resumed_at
-    cpdef bint must_wait(self, double now) except -1
+    cpdef follow_sharing_tags(self)
     cdef _update_closed_listeners(self)

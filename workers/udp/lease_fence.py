@@ -9,7 +9,6 @@ from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE, DATAGRAMS_HEL
 from proxy.shm.process_table import Counters
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.transaction.layer import QueuedOutgoingDatagram
-from workers.runtime.lease_wait import must_wait_for_lease
 from workers.udp.loop_io import IncomingDatagram
 
 _MAX_HELD_DATAGRAMS = 1_000
@@ -35,17 +34,11 @@ class LeaseFence:
         self.held_datagrams: deque[tuple[float, IncomingDatagram]] = deque()
         self.change_count = -1
         self.is_restricting = False  # the loop must call `filter_received` and `filter_outgoing`
-        self.resumed_at = 0.0  # the end of a pause after which the lease is still unconfirmed, or 0
 
-    def must_wait(self, now: float) -> bool:
-        """Follow the sharing tags. Return True while the lease is unconfirmed after a pause of this worker."""
-        if self.resumed_at > 0:
-            if must_wait_for_lease(self.cluster_state, self.resumed_at, now):
-                return True
-            self.resumed_at = 0.0
+    def follow_sharing_tags(self) -> None:
+        """Open or close the listeners if a sharing tag has changed."""
         if self.cluster_state.sharing_tag_change_count() != self.change_count:
             self._update_closed_listeners()
-        return False
 
     def _update_closed_listeners(self) -> None:
         self.change_count = self.cluster_state.sharing_tag_change_count()

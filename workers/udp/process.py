@@ -344,8 +344,8 @@ class UdpWorker:
         self._publish_settings()
         recovery = RequestRecoveryAfterCrash(process_context, loop.proxy_core, self.stored_requests)
         loop.lease_fence = recovery.create_lease_fence()
+        loop.cluster_wait = recovery.create_cluster_wait()
         recovery.resume_orphaned_requests()
-        loop.is_awaiting_peers = recovery.is_awaiting_anycast_peers
         loop.timeout_check_callbacks.append(recovery.tick)
         scheduling = CpuSchedulerTuner(loop.counters, tune_process_for_throughput)
         loop.run_iteration()

@@ -27,6 +27,7 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.system.kernel_routes import is_local_by_route
+from workers.udp.cluster_wait import ClusterWait
 from workers.udp.lease_fence import LeaseFence
 from workers.udp.repeated_invites import watch_repeated_invites
 
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
 
 EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
 _MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
-_MAX_ANYCAST_START_DELAY_S: Final = 2.0  # the senders' retransmissions cover it
 
 
 class RequestRecoveryAfterCrash:
@@ -60,7 +60,6 @@ class RequestRecoveryAfterCrash:
         self._is_busy_by_predecessor = dict.fromkeys(process_context.listener_ids_by_draining_worker, True)
         self.cluster_sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
         self.is_waiting_for_cluster_sync = False
-        self._serve_at_latest = time.monotonic() + _MAX_ANYCAST_START_DELAY_S
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         if self.cluster_state is not None:
             addresses = _virtual_ips(process_context)
@@ -88,16 +87,15 @@ class RequestRecoveryAfterCrash:
         tag_by_listener = {number: tag_by_host[host] for number, host in hosts.items() if host in tag_by_host}
         return LeaseFence(watcher.cluster, tag_by_listener, worker.counters, watcher.poll)
 
-    def is_awaiting_anycast_peers(self) -> bool:
-        """Return True while a starting anycast node must not handle messages, because its peers may know more.
-
-        Its address receives traffic at once. With outdated records, it would route a call a second time or reject a
-        BYE. A worker that replaces a running one never waits.
-        """
-        context = self.process_context
-        if not context.config.cluster.anycast or context.listener_ids_by_draining_worker:
-            return False
-        return self.proxy_core.worker.now < self._serve_at_latest and not self._is_synced()
+    def create_cluster_wait(self) -> ClusterWait | None:
+        """Return what holds the worker back after its start or a pause, or None without a cluster."""
+        if self.cluster_state is None:
+            return None
+        wait = ClusterWait(self.cluster_state, self._is_synced)
+        is_replacing_worker = bool(self.process_context.listener_ids_by_draining_worker)
+        if self.process_context.config.cluster.anycast and not is_replacing_worker:
+            wait.on_anycast_start(time.monotonic())
+        return wait
 
     def tick(self, now: float = 0.0) -> None:
         """Run the periodic work: react to a failover by taking over or giving up pending requests,

@@ -109,7 +109,7 @@ def test_seed_that_has_failed(simulate, arguments, violation):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-SERVES_AT_ONCE = "from workers.udp import request_recovery; request_recovery._MAX_ANYCAST_START_DELAY_S = -1"
+SERVES_AT_ONCE = "from workers.udp import cluster_wait; cluster_wait._MAX_ANYCAST_START_DELAY_S = -1"
 FAILS_OVER_WITHOUT_TRAFFIC = """from proxy.features.dialog_tracking.failover import takeover
 takeover.may_anycast_peer_have_all_traffic = lambda _: False"""
 

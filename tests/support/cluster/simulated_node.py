@@ -430,11 +430,7 @@ class SimulatedNode:
             self._answer_queries(worker.process_context)
         if has_more or worker.transaction_layer.outbox or worker.loop.deferred_callbacks:
             return 0.0
-        if worker.loop.lease_fence is not None and (
-            worker.loop.lease_fence.resumed_at or worker.loop.lease_fence.held_datagrams
-        ):
-            return 0.01
-        if worker.loop.is_awaiting_peers is not None:
+        if worker.loop.is_held_back or (worker.loop.lease_fence is not None and worker.loop.lease_fence.held_datagrams):
             return 0.01
         if worker.loop.background_steps:
             return 0.001  # about the time of a slice

@@ -26,7 +26,7 @@ def counters():
 @pytest.fixture
 def fence(state, counters):
     fence = LeaseFence(state, {VIRTUAL: b"vip"}, counters, lambda: None)
-    assert not fence.must_wait(0.0)
+    fence.follow_sharing_tags()
     return fence
 
 
@@ -35,7 +35,7 @@ def test_datagrams_that_precede_the_lease_are_held_for_a_moment(state, fence, co
     assert fence.filter_received([early, other], 10.0) == [other]
     assert fence.filter_received([late] * 1_002, 11.0) == []
     state.set_sharing_tag_state(b"vip", 1, True)
-    assert not fence.must_wait(12.0)
+    fence.follow_sharing_tags()
     assert Counter(fence.filter_received([other], 12.0)) == {late: 999, other: 1}
     assert (counters.get(DATAGRAMS_DROPPED_WITHOUT_LEASE), fence.is_restricting) == (4, False)
     assert counters.get(DATAGRAMS_HELD_WITHOUT_LEASE) == 1_000

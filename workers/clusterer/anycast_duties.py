@@ -1,0 +1,50 @@
+"""Decides whether an anycast node may serve, and for which failed peers it acts."""
+
+from __future__ import annotations
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.link import ReplicationLinkState
+from proxy.shm.shared_cluster_state import SharedClusterState
+from workers.clusterer.failed_peers import find_successor, is_looking_for_peers, list_failed_peers
+
+
+class AnycastDuties:
+    """The counterpart of the lease for a node whose address never moves.
+
+    A node that is paused loses its links, and its peers act for it. When it resumes, their silence says nothing about
+    them, and its records are outdated. Until the links are back, it therefore acts for no further peer. It also lets
+    the lease deadline pass, which holds back the processes that were paused too (workers/runtime/lease_wait.py).
+    """
+
+    def __init__(self, cluster_state: SharedClusterState) -> None:
+        self._cluster_state = cluster_state
+        self._ran_at: int | None = None
+        self._resumed_at = 0
+        self._awaited_peers: set[int] = set()  # those that were reachable before the last pause, and are not back yet
+
+    def update(self, cluster: Cluster, now: int) -> None:
+        """Notice a pause and its end. Call this first in each iteration of the main loop."""
+        min_pause_ms = cluster.settings.timers.peer_failure_timeout_ms // 2  # the loop runs once per heartbeat
+        if self._ran_at is not None and now - self._ran_at > min_pause_ms:
+            self._resumed_at = now
+            self._awaited_peers |= {node for node, link in cluster.link_by_peer.items() if link.next_hop_node_id}
+        self._ran_at = now
+        if self._awaited_peers:
+            self._awaited_peers = {node for node in self._awaited_peers if self._is_awaited(cluster, node, now)}
+        if not self._awaited_peers:
+            self._cluster_state.set_lease_deadline_ms(now + min_pause_ms)
+
+    def _is_awaited(self, cluster: Cluster, node: int, now: int) -> bool:
+        timers, link = cluster.settings.timers, cluster.link_by_peer.get(node)
+        if link is None or now >= self._resumed_at + timers.peer_failure_timeout_ms:
+            return False
+        # A heartbeat that arrives sooner may have been sent during the pause.
+        heartbeat_at = cluster.membership.peers[node].last_seen_at
+        has_new_heartbeat = heartbeat_at >= self._resumed_at + timers.heartbeat_interval_ms
+        return not (has_new_heartbeat and link.receiver.state == ReplicationLinkState.FOLLOWING)
+
+    def list_peers_to_adopt(self, cluster: Cluster, now: int) -> list[int] | None:
+        """Return the IDs of the failed peers that this node must act for, or None while it cannot know."""
+        if self._awaited_peers or is_looking_for_peers(cluster, now):
+            return None
+        return list_failed_peers(cluster) if find_successor(cluster) == cluster.settings.node else []
