@@ -80,6 +80,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("320576", ""),
         ("321149", ""),
         ("310345 --faults=links", ""),
+        ("340439 --faults=links", ""),
         known_failure(
             "311064 --faults=links",
             "no node serves",
@@ -89,11 +90,6 @@ def known_failure(arguments: str, violation: str, cause: str):
             "340232 --faults=links",
             "silent",
             "a party whose own re-INVITE was lost rejects the move with 491, which then waits for its retransmission",
-        ),
-        known_failure(
-            "340439 --faults=links",
-            "another request had this branch",
-            "under packet loss, a BYE's retransmission is forwarded with another CSeq; the cause is not known yet",
         ),
         known_failure(
             "321691",

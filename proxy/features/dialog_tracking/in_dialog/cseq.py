@@ -48,13 +48,20 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     changes = forwarding_state.header_changes()
     changes.set_line_value(message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode()))
     if message.method in ("INVITE", "CANCEL") and is_after_gap(dialog.recipient(), cseq):
-        # The previous node may have forwarded this re-INVITE with a lower CSeq. With the same Via branch, the receiver
-        # would take it for a retransmission, and would neither apply its SDP nor recognise its ACK.
-        forwarding_state.loop_hash = forwarding_state.get_loop_hash() ^ cseq
+        _use_separate_via_branch(forwarding_state, cseq)  # the previous node may have forwarded it with a lower CSeq
     if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
         map_cseq = partial(translate_cseq_for_forwarding, dialog.recipient())
         for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():
             changes.set_line_value(index, value)
+
+
+def _use_separate_via_branch(forwarding_state: ForwardingState, cseq: int) -> None:
+    """Make the Via branch depend on the outgoing CSeq, because another node may forward the request with another one.
+
+    With the same branch, the receiver would take the second copy for a retransmission. It would not apply its SDP, and
+    would repeat a response whose CSeq does not match.
+    """
+    forwarding_state.loop_hash = forwarding_state.get_loop_hash() ^ cseq
 
 
 def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dialog) -> None:
@@ -85,6 +92,7 @@ def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     raised = skip_peer_cseqs(dialog.recipient(), cseq)
     if raised > cseq:
         increase_cseq(forwarding_state, raised - forwarding_state.message.cseq)
+        _use_separate_via_branch(forwarding_state, raised)  # a peer may forward a retransmission without the gap
 
 
 def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int) -> None:
