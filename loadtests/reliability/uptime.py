@@ -2,10 +2,10 @@
 
     python -m loadtests.reliability.uptime [--minutes 120] [--rate 4] [--interval 180] [--faults move,workers]
 
-The calls, faults and checks are those of `loadtests.reliability.ledger --keepalived` (requires root). Each call also
-awaits a task, and is signed with STIR/SHAKEN. Every `--interval` seconds the next of the faults is injected, and
-node 2 is reloaded. Node 1 serves between the faults, and its processes must grow old: it is reloaded only once, and a
-fault that replaces processes hits node 2, to which the virtual IP is moved first.
+The calls, faults and checks are those of `loadtests.reliability.ledger --keepalived --witness` (requires root). Each
+call also awaits a task, and is signed with STIR/SHAKEN. Every `--interval` seconds the next of the faults is injected,
+and node 2 is reloaded. Node 1 serves between the faults, and its processes must grow old: it is reloaded only once, and
+a fault that replaces processes hits node 2, to which the virtual IP is moved first.
 
 The report has each role's private memory in MiB and its descriptors: after the first interval, after three quarters of
 the time and at the end. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill
@@ -155,7 +155,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     """Run the test and return the report and whether it passed."""
     samples: list[list[ResourceSample]] = [[], []]
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
-    args.keepalived, args.first = True, None
+    args.keepalived, args.witness, args.first = True, True, None
     age = partial(_age, args=args, samples=samples)
     longest_s = 60 * args.minutes * max(1, _LONGEST_ROUND_S / args.interval)
     report, has_passed = run_calls(args, directory, age, longest_s, _ExtendedPair)

@@ -1,7 +1,7 @@
 """Runs mixed calls through the two nodes of docs/provider.md while injecting faults, and compares
 the nodes' CDRs with what the parties observed.
 
-    python -m loadtests.reliability.ledger [--faults move,kill] [--seconds 8] [--keepalived]
+    python -m loadtests.reliability.ledger [--faults move,kill] [--seconds 8] [--keepalived [--witness]]
 
 Two real servers run the set-up of docs/provider.md in network namespaces (requires root). Phones
 and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden and transferred
@@ -12,7 +12,7 @@ Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (wo
 (all processes stop for two seconds), restart (without a failover), reload (many in a row), drain
 (graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain),
 spool (unwritable CDR file), relay-restart, relay-crash and relay-cut (only its control link fails).
-A call may fail only in a split brain, or if it changed in the last
+A call may fail only in a split brain without a witness, or if it changed in the last
 moment before its node was cut off. The report counts those calls as "excused": they do not fail the
 test, unless their CDR is wrong. "harmed" lists every call that went wrong with the faults that it met, and
 "silence_by_fault" counts the calls that were silent for more than half a second.
@@ -104,6 +104,8 @@ def run_calls(
         network.enter_namespace(PHONES_NAMESPACE),
         closing(UserAgentEventLoop(args.seed, 0 if args.relays == "none" else _PACKET_INTERVAL_S)) as agent_network,
     ):
+        if args.witness:
+            pair.add_witness()
         for node in pair.nodes:
             node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
@@ -140,6 +142,7 @@ def main() -> int:
         seed=1,
     )
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
+    parser.add_argument("--witness", action="store_true", help="add a Redis server as the witness; needs --keepalived")
     parser.add_argument("--first", type=Path, help="compiled source tree of the version that both nodes start with")
     return run_load_test_and_print_report(run_load_test, parser.parse_args())
 

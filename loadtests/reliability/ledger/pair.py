@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from loadtests.databases.redis_server import RedisServer
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
@@ -24,6 +25,7 @@ from workers.storage.setup import create_tables
 
 _PAUSE_S: Final = 2.0
 ROUTER_IP: Final = "192.0.2.1"
+WITNESS_IP: Final = "192.0.2.30"
 _NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
 _MIN_USERS_COPIED_PER_S: Final = 300
 
@@ -159,17 +161,39 @@ class ActiveStandbyPair:
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
         self.nodes = [HighAvailabilityNode(network, directory / str(node), node, relays) for node in setup.NODE_IPS]
         self.active_node, self.standby_node = self.nodes
+        self.network, self._directory = network, directory
         self._uses_keepalived = uses_keepalived
+        self.witness: RedisServer | None = None
         # in monotonic time: when replication was cut, and when both nodes received traffic
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
         self.relay_loss_times: list[float] = []
         self.fault_log: list[tuple[float, str]] = []  # when each fault began, and its name
 
+    def add_witness(self) -> None:
+        """Give the pair a Redis server as its witness. Call this before `start`."""
+        self.network.run_ip_command(PHONES_NAMESPACE, "addr", "add", WITNESS_IP, "dev", "br0")
+        options = ("--bind", "127.0.0.1", WITNESS_IP, "--appendonly", "no")
+        self.witness = RedisServer(self._directory / "witness", *options)
+
     def configure(self) -> None:
-        """Write the files of both servers."""
+        """Write the files of both servers, and start the witness."""
         self.active_node.configure(self.standby_node)
         self.standby_node.configure(self.active_node)
+        if self.witness is not None:
+            self.witness.start()
+            address = f"{WITNESS_IP}:{self.open_witness_port(self.witness.port)}"
+            url = self.witness.database_url().replace(f"127.0.0.1:{self.witness.port}", address)
+            self.edit_configurations("[cluster]\n", f'[cluster]\nwitness = "{url}"\n')
+
+    def open_witness_port(self, server_port: int) -> int:
+        """Return the port at which the nodes reach the witness. A subclass may put a proxy there."""
+        return server_port
+
+    def edit_configurations(self, old: str, new: str) -> None:
+        """Replace a text in the configuration files of both nodes."""
+        for node in self.nodes:
+            node.config_path.write_text(node.config_path.read_text().replace(old, new))
 
     def start(self, users: int) -> None:
         """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
@@ -182,11 +206,13 @@ class ActiveStandbyPair:
         self.wait_until_healthy_with_one_active_node(_NODE_STATE_CHANGE_TIMEOUT_S + users / _MIN_USERS_COPIED_PER_S)
 
     def close(self) -> None:
-        """Kill every process of both nodes."""
+        """Kill every process of both nodes, and the witness."""
         for node in self.nodes:
             node.stop_keepalived(is_clean=False)
             node.kill_all_processes()
             node.relay.kill()
+        if self.witness is not None:
+            self.witness.stop()
 
     def wait_until_healthy_with_one_active_node(self, timeout_s: float = _NODE_STATE_CHANGE_TIMEOUT_S) -> None:
         """Wait until both nodes are healthy and exactly one has the virtual IP."""
@@ -311,9 +337,11 @@ class ActiveStandbyPair:
         self._simulate_keepalived_failover(self.active_node, 0.3)
 
     def inject_split_brain(self, seconds: float) -> None:
-        """Cause a split brain: cut the link between the nodes while the router sends traffic to each in turn."""
+        """Cut the link between the nodes while the router sends traffic to each in turn.
+
+        With a witness, only one node serves, so nothing is excused.
+        """
         started_at = time.monotonic()
-        self.replication_outage_start_times.append(started_at)
         for node in self.nodes:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby_node, self.active_node, self.standby_node):
@@ -325,7 +353,9 @@ class ActiveStandbyPair:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "off")
         self._simulate_keepalived_failover(self.active_node, 0.3)
         self.wait_until_healthy_with_one_active_node()
-        self.split_brain_periods.append((started_at, time.monotonic()))
+        if self.witness is None:
+            self.replication_outage_start_times.append(started_at)
+            self.split_brain_periods.append((started_at, time.monotonic()))
 
     def inject_unwritable_cdr_file(self, seconds: float) -> None:
         """Make the active node's CDR file unwritable for `seconds`. If keepalived is used, first

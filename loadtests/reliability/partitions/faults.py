@@ -12,10 +12,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from loadtests.databases.redis_server import RedisServer
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes.servers import ServerFailed, wait_until
-from loadtests.reliability.ledger.pair import ROUTER_IP, ActiveStandbyPair, HighAvailabilityNode
+from loadtests.reliability.ledger.pair import ROUTER_IP, WITNESS_IP, ActiveStandbyPair, HighAvailabilityNode
 from loadtests.reliability.ledger.setup import NODE_IPS
 from loadtests.reliability.partitions.networks import (
     NETWORKS,
@@ -25,7 +24,6 @@ from loadtests.reliability.partitions.networks import (
     start_slow_proxy,
 )
 
-_WITNESS_IP: Final = "192.0.2.30"
 _ELECTION_POLL_INTERVAL_S: Final = 0.1
 VRRP_ROUTER_FAILOVER_S: Final = 3.0
 _FLAP_S: Final = 2.0
@@ -55,10 +53,9 @@ class PartitionedPair(ActiveStandbyPair):
 
     def __init__(self, network: NamespaceNetwork, directory: Path, kind: str, witness_delay_s: float | None) -> None:
         super().__init__(network, directory, uses_keepalived=True, relays="local")
-        self.network, self._is_closed = network, threading.Event()
-        network.run_ip_command(PHONES_NAMESPACE, "addr", "add", _WITNESS_IP, "dev", "br0")
-        options = ("--bind", "127.0.0.1", _WITNESS_IP, "--appendonly", "no")
-        self.witness = None if witness_delay_s is None else RedisServer(directory / "witness", *options)
+        self._is_closed = threading.Event()
+        if witness_delay_s is not None:
+            self.add_witness()
         self._witness_delay_s = witness_delay_s
         self._has_office_network = kind == "office"
         NETWORKS[kind](network)
@@ -66,26 +63,18 @@ class PartitionedPair(ActiveStandbyPair):
     def configure(self) -> None:
         """Write the files of both servers, and start the witness."""
         super().configure()
-        replacements = {}
-        if self._has_office_network:
-            replacements = {f"tcp://{NODE_IPS[node]}:": f"tcp://{OFFICE_IPS[node]}:" for node in NODE_IPS}
-        if self.witness is not None:
-            self.witness.start()
-            port = self.witness.port
-            if self._witness_delay_s:
-                port = start_slow_proxy(_WITNESS_IP, port, self._witness_delay_s)
-            url = self.witness.database_url().replace(f"127.0.0.1:{self.witness.port}", f"{_WITNESS_IP}:{port}")
-            replacements["[cluster]\n"] = f'[cluster]\nwitness = "{url}"\n'
-        for path in (node.config_path for node in self.nodes):
-            for old, new in replacements.items():
-                path.write_text(path.read_text().replace(old, new))
+        for node in NODE_IPS if self._has_office_network else ():
+            self.edit_configurations(f"tcp://{NODE_IPS[node]}:", f"tcp://{OFFICE_IPS[node]}:")
+
+    def open_witness_port(self, server_port: int) -> int:
+        """Return the port of a proxy that delays the witness's responses, if a delay is wanted."""
+        delay_s = self._witness_delay_s
+        return start_slow_proxy(WITNESS_IP, server_port, delay_s) if delay_s else server_port
 
     def close(self) -> None:
         """Kill every process of both nodes, and the witness."""
         self._is_closed.set()
         super().close()
-        if self.witness is not None:
-            self.witness.stop()
 
     def make_active(self, node_number: int) -> None:
         """Hand the virtual IP over to a node, unless it has it."""
@@ -187,7 +176,7 @@ def _close_host_firewall(pair: PartitionedPair, node: HighAvailabilityNode, seco
 
 def _lose_hypervisor(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
     """Cut the power of a node, and of the witness if there is one."""
-    witness_filter = build_input_filter("witness", f"ip daddr {_WITNESS_IP} drop")
+    witness_filter = build_input_filter("witness", f"ip daddr {WITNESS_IP} drop")
     with pair.filtering(PHONES_NAMESPACE, witness_filter), pair.powered_off(node):
         time.sleep(seconds)
 
@@ -258,7 +247,7 @@ FIREWALL_FAULTS: Final[dict[str, Fault]] = {
     "office-switch": _reboot_office_switch,
 }
 WITNESS_FAULTS: Final[dict[str, Fault]] = {
-    "unreachable": _filter_both(f"ip daddr {_WITNESS_IP} drop"),
+    "unreachable": _filter_both(f"ip daddr {WITNESS_IP} drop"),
     "restarted": _restart_witness,
 }
 SWITCH_FAULTS: Final[dict[str, Fault]] = {"rebooted": _reboot_switch}
