@@ -36,7 +36,7 @@ class Node:
         self.resumed_at = self.pair.now / 1_000
 
 
-@pytest.mark.parametrize("pause_ms", [1_000, 1_400, 2_000, 30_000])
+@pytest.mark.parametrize("pause_ms", [1_200, 1_400, 2_000, 30_000])
 def test_resumed_node_waits_for_the_changes_of_its_running_peer(pause_ms):
     node = Node()
     deliver, queued = node.pair.deliver, []
@@ -47,10 +47,11 @@ def test_resumed_node_waits_for_the_changes_of_its_running_peer(pause_ms):
     node.pair.deliver = deliver
     for frame in queued:
         deliver(*frame)
-    acting_ms, waiting_ms = node.run(3_000)
-    assert acting_ms == 0
-    assert 0 < waiting_ms < 700
-    assert node.pair.has_record(LOCAL, b"changed")
+    for _ in range(70):  # the link needs up to one retry of HELLO
+        acting_ms, waiting_ms = node.run(10)
+        assert not acting_ms
+        assert waiting_ms or node.pair.has_record(LOCAL, b"changed")
+    assert node.run(3_000) == (0, 0)
 
 
 @pytest.mark.parametrize(("pause_ms", "waiting_ms"), [(0, 0), (2_000, 1_500)])
@@ -60,6 +61,13 @@ def test_failed_peer_is_adopted_within_the_failure_timeout(pause_ms, waiting_ms)
     node.pause(pause_ms)
     assert node.run(1_600)[1] == waiting_ms
     assert node.run(1_000) == (1_000, 0)
+
+
+def test_short_pauses_hold_nothing_back():
+    node = Node()
+    for _ in range(5):
+        node.pause(1_000)
+        assert node.run(400) == (0, 0)
 
 
 def test_pause_changes_nothing_for_a_node_that_was_alone():
