@@ -37,7 +37,7 @@ PREPARE = """
 ROOT=$PWD VENV={venv}
 say() {{ echo "==> $*" >&2; }}
 die() {{ echo "$*" >&2; exit 1; }}
-for name in need_{{packages,sipherd,modules,unpacked}} ruff mypy; do eval "$name() {{ :; }}"; done
+for name in need_{{packages,sipherd,modules,unpacked}} show_help ruff mypy; do eval "$name() {{ :; }}"; done
 getconf() {{ echo 0; }}
 """
 
