@@ -105,6 +105,7 @@ def maintain_a_node(provider, node, begin, end, switch_over):
     assert f"Node {node.number} serves now" in node.sipherd(switch_over)
     assert (pair.active, provider.send(ALICE, "REGISTER")) == (node, 200)
     node.sipherd(begin)
+    assert re.search(rf"{node.number} +maintenance", node.sipherd("sipherd cluster status", status=2))
     assert (pair.standby, provider.send(ALICE, "REGISTER")) == (node, 200)
     node.stop(), node.start()
     wait_for(lambda: pair.active.failover()["problems"] == [f"on node {node.number}, maintenance is on"])

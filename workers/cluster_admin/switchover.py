@@ -203,6 +203,7 @@ class ServiceMover:
         elif has_changed:
             self.require_successor(self._own_id)
         call_server(self._directory, "cluster_maintenance", 1)
+        wait_for(lambda: self._read_status()["maintenance"], _SETTLING_TIMEOUT_S)  # for the next status command
         warnings = []
         for url in self._list_own_relays():
             if warning := self._empty_relay(url):

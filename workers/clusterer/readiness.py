@@ -78,7 +78,9 @@ class FailoverReadiness:
             return {}
         reachable = {node: link for node, link in cluster.link_by_peer.items() if link.next_hop_node_id}
         has_moved = self._list_local_virtual_ips() != self._own_report.virtual_ips
-        if now >= self._next_report_at or has_moved or config is not self._fingerprinted_config:
+        is_in_maintenance = self._lease_keeper is not None and self._lease_keeper.is_in_maintenance
+        has_changed = has_moved or is_in_maintenance != self._own_report.is_in_maintenance
+        if now >= self._next_report_at or has_changed or config is not self._fingerprinted_config:
             self._next_report_at, self._own_report = (
                 now + REPORT_INTERVAL_MS,
                 self._homes.announce(self._build_report(now)),
@@ -101,7 +103,7 @@ class FailoverReadiness:
             "problems": texts,
             "problem_details": [problem._asdict() for problem in problems if problem.text in texts],
             "lasting": [text for text, since in self._problem_since.items() if now - since >= WARNING_DELAY_MS],
-            "maintenance": self._lease_keeper is not None and self._lease_keeper.is_in_maintenance,
+            "maintenance": is_in_maintenance,
             "leases": [] if self._lease_keeper is None else describe_leases(self._lease_keeper, now),
             "members": [
                 {
@@ -197,7 +199,8 @@ class FailoverReadiness:
         for name, tag in self._context.config.cluster.tags.items():
             holder = cluster.sharing_tags.get(name).active_node
             if not tag.address and _describe_role(cluster, holder) != "active":
-                text = f"no reachable node is active for the sharing tag {name}: run clusterer_shtag_set_active"
+                command = f"clusterer_shtag_set_active {name}/{cluster.settings.cluster}"
+                text = f"no reachable node is active for the sharing tag {name}: run {command}"
                 yield ReadinessProblem(ProblemKind.NO_ACTIVE_NODE, WHOLE_CLUSTER, text)
 
 
