@@ -57,6 +57,14 @@ def test_only_the_more_impaired_node_gives_up_the_virtual_ip(pair):
     wait_for_health(second, HealthStatus.NOT_SYNCED, "impaired: provisioned rows")
 
 
+def test_database_that_was_never_created_is_reported_with_its_remedy(make_server):
+    server = make_server(SETTINGS + USERS.replace("users.db", "missing/users.db"), "sip")
+    server.start()
+    wait_for_health(server, HealthStatus.NOT_SYNCED, "users.db does not exist: run `sipherd db create`")
+    create_tables(f"sqlite:///{server.directory}/missing/users.db")
+    wait_for_health(server, HealthStatus.SERVING, "serving")
+
+
 def test_unwritable_cdr_file_is_reported_before_the_first_call(make_server):
     dialogs = '[dialog]\nenabled = true\ncdr_file = "spool/cdr.jsonl"\n'
     server = make_server(SETTINGS + USERS + dialogs, "sip", OWN_PASSWORDS)

@@ -25,6 +25,7 @@ from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from workers.control.election import PRIORITY_IF_NOT_SERVING, choose_priority, find_standing
 from workers.runtime.health_problems import (
     STATUS_KEY_FOR_COMPARED_ROWS,
+    STATUS_KEY_FOR_HEALTH_PROBLEMS,
     STATUS_KEY_FOR_HEALTHIER_NODE_ID,
     STATUS_KEY_FOR_OUTAGES,
     UNCOMPARED_ROWS_TEXT,
@@ -380,7 +381,8 @@ def _not_synced_reason(storage_status: dict[str, Any], cluster_status: dict[str,
     clusterer have published. `cluster_status` is None if the node has no clusterer.
     """
     if storage_status.get("away"):
-        return "no database is reachable"
+        cause = storage_status.get(STATUS_KEY_FOR_HEALTH_PROBLEMS, {}).get("tables")
+        return f"no database is reachable: {cause}" if cause else "no database is reachable"
     if cluster_status is None:
         return ""
     if not cluster_status:

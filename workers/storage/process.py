@@ -54,6 +54,7 @@ from workers.storage.policy_sql_pool import PolicySqlPool
 from workers.storage.provisioning import ProvisioningReplicator
 from workers.storage.query_handlers import BUILTIN_QUERIES, FIELD_COUNT_OF_USER_QUERY, StorageQueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
+from workers.storage.setup import sqlite_file
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
@@ -533,6 +534,10 @@ class StorageProcess:
     def _describe_health_problems(self) -> dict[str, str]:
         """Return the current database faults for the health check, as a mapping from fault name to explanation."""
         impairments = {}
+        if any(group.is_down for group in self.database_set.failover_groups):
+            for file in filter(None, map(sqlite_file, self.process_context.config.storage.sql_urls)):
+                if not file.exists():
+                    impairments["tables"] = f"{file} does not exist: run `sipherd db create`"
         if missing := ", ".join(self.required_table_checker.missing_tables):
             impairments["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
         if self.gateway_loader.load_error and configured_gateway_tables(self.process_context.config).has_tables:
