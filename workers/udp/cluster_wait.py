@@ -19,7 +19,8 @@ class ClusterWait:
         self._cluster_state = cluster_state
         self._is_synced = is_synced
         self._sync_deadline = -inf
-        self.resumed_at = -inf  # the end of the worker's last pause
+        self._resumed_at = -inf
+        self.is_pending = False  # the worker must call `must_wait`
 
     def on_anycast_start(self, now: float) -> None:
         """Wait for the peers' records, because an anycast address receives traffic at once.
@@ -27,9 +28,15 @@ class ClusterWait:
         With outdated records, the node would route a call a second time or reject a BYE.
         """
         self._sync_deadline = now + _MAX_ANYCAST_START_DELAY_S
+        self.is_pending = True
+
+    def on_resume(self, now: float) -> None:
+        """Wait until the clusterer has confirmed that no peer has replaced this node during the worker's pause."""
+        self._resumed_at = now
+        self.is_pending = True
 
     def must_wait(self, now: float) -> bool:
         """Return True while the worker must not handle messages or timers."""
-        if now < self._sync_deadline and not self._is_synced():
-            return True
-        return must_wait_for_lease(self._cluster_state, self.resumed_at, now)
+        lacks_records = now < self._sync_deadline and not self._is_synced()
+        self.is_pending = lacks_records or must_wait_for_lease(self._cluster_state, self._resumed_at, now)
+        return self.is_pending

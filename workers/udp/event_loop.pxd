@@ -43,7 +43,6 @@ cdef class WorkerEventLoop:
     cdef readonly FloodGuard flood_guard
     cdef public LeaseFence lease_fence
     cdef public object cluster_wait
-    cdef public bint is_held_back
     cdef readonly list timeout_check_callbacks
     cdef double next_timeout_check_at
     cdef readonly list once_per_second_tasks

@@ -114,7 +114,6 @@ class WorkerEventLoop:
         self.flood_guard: FloodGuard | None = None
         self.lease_fence: LeaseFence | None = None  # None unless a sharing tag has a virtual IP
         self.cluster_wait: ClusterWait | None = None  # None without a cluster
-        self.is_held_back = True  # after a start or a pause, until `cluster_wait` lets the worker run
         self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
         self.once_per_second_tasks: list[Callable[[], None]] = []
         self.next_timeout_check_at = self.next_once_per_second_run_at = 0.0  # iterations may be much more frequent
@@ -220,9 +219,8 @@ class WorkerEventLoop:
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
         self.last_iteration_at = self.worker.now
-        if self.is_held_back:
-            self.is_held_back = self.cluster_wait is not None and self.cluster_wait.must_wait(self.worker.now)
-        if not self.is_held_back:
+        wait = self.cluster_wait
+        if wait is None or not (wait.is_pending and wait.must_wait(self.worker.now)):
             if self.lease_fence is not None:
                 self.lease_fence.follow_sharing_tags()
             return True
@@ -354,8 +352,7 @@ class WorkerEventLoop:
         if self.timers_resume_at <= self.last_iteration_at:  # a series of stalls must not stop the timers
             self.timers_resume_at = self.worker.now + _TIMER_DELAY_AFTER_STALL_S
         if self.cluster_wait is not None:
-            self.cluster_wait.resumed_at = self.worker.now
-            self.is_held_back = True
+            self.cluster_wait.on_resume(self.worker.now)
         self.backlog_monitor.on_pause(stalled_s, self.worker.now)
         if stalled_s > _DISCARD_QUEUE_AFTER_STALL_S:
             self._discard_stale_datagrams(stalled_s)

@@ -430,7 +430,8 @@ class SimulatedNode:
             self._answer_queries(worker.process_context)
         if has_more or worker.transaction_layer.outbox or worker.loop.deferred_callbacks:
             return 0.0
-        if worker.loop.is_held_back or (worker.loop.lease_fence is not None and worker.loop.lease_fence.held_datagrams):
+        fence, wait = worker.loop.lease_fence, worker.loop.cluster_wait
+        if (wait is not None and wait.is_pending) or (fence is not None and fence.held_datagrams):
             return 0.01
         if worker.loop.background_steps:
             return 0.001  # about the time of a slice
