@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import sys
@@ -90,6 +91,11 @@ async def _wait_for_enter() -> None:
     loop.remove_reader(sys.stdin)
     if not os.read(sys.stdin.fileno(), 4_096):
         await loop.create_future()
+
+
+def _name_program() -> str:
+    """Return how to run `sipherd` in a shell. In a clone, it is not on the PATH."""
+    return "sipherd" if shutil.which("sipherd") else shlex.quote(str(Path(sys.executable).with_name("sipherd")))
 
 
 class _Demo:
@@ -183,7 +189,7 @@ class _Demo:
             await self._wait_for_replication()
             _say(f"  Softphone    sip:you@{self._setup.sip} (UDP, PCMU, any password); dial any number for an echo")
             _say(f"  Status page  {self._active.status_page} (standby: {self._standby.status_page})")
-            _say(f"  Commands     sipherd ctl -c {self._active.config_file} dlg_list")
+            _say(f"  Commands     {_name_program()} ctl -c {self._active.config_file} dlg_list")
             _say(f"Press Enter to kill node {self._active.number}, or Ctrl-C to stop.")
             await _wait_for_enter()
             await self._fail_over()
