@@ -92,6 +92,11 @@ def known_failure(arguments: str, violation: str, cause: str):
             "a party whose own re-INVITE was lost rejects the move with 491, which then waits for its retransmission",
         ),
         known_failure(
+            "350244",
+            "ring timeout wrong",
+            "after a split, the replaced holder gets the address back, but leaves the lease to its peer for 5 s",
+        ),
+        known_failure(
             "321691",
             "answered by box",
             "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
