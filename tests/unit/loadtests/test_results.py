@@ -7,6 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline, percentile
+from loadtests.results.medians import combine
 from loadtests.results.resource_samples import ResourceSample, compute_rise_of_trend_line, growth_in_second_half_of_run
 
 
@@ -69,3 +70,15 @@ def test_growth_uses_the_second_half_and_only_continuous_processes():
     ) == {"worker": 0}
     assert growth_in_second_half_of_run(later, lambda s: s.open_fds_by_process) == {"worker": 0, "other": 0}
     assert growth_in_second_half_of_run([], lambda s: s.memory_by_process) == {}
+
+
+def test_reports_are_combined_into_medians_without_hiding_a_failed_run():
+    reports = [
+        {"rows": [{"name": "call", "us": us}], "ok": not problems, "problems": problems}
+        for us, problems in ((90, []), (300.0, ["lost"]), (100, []))
+    ]
+    assert combine(reports) == {
+        "rows": [{"name": "call", "us": 100}],
+        "ok": {"runs": [True, False, True]},
+        "problems": {"runs": [[], ["lost"], []]},
+    }
