@@ -205,10 +205,12 @@ class LateAnswers:
         self._sender.send_pending_byes(byes, self._may_be_billed_already(attempt, response))
 
     def _may_be_billed_already(self, attempt: Attempt, response: Message) -> bool:
-        """Return True if this worker has not seen a 2xx's attempt, so that it may have got a CDR before a restart.
+        """Return True if a 2xx may already have a CDR: on an unreachable peer, or from before a restart.
 
-        A cluster recognises such a call by its tombstone.
+        The latter is possible if this worker has not seen the attempt. A cluster recognises that by the tombstone.
         """
+        if self._tracker.store.may_lack_peer_changes():
+            return True
         has_attempt = any(each.dialog_id == attempt.dialog_id for each in self._attempts.values())
         is_known = attempt.call or self._find_first_answer(response)[0] or has_attempt
         return not is_known and not self._tracker.store.rules.replicated

@@ -81,6 +81,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("321149", ""),
         ("310345 --faults=links", ""),
         ("340439 --faults=links", ""),
+        ("351530", ""),
         known_failure(
             "311064 --faults=links",
             "no node serves",
