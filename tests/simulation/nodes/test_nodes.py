@@ -88,9 +88,9 @@ def known_failure(arguments: str, violation: str, cause: str):
             "under packet loss, keepalived takes the address from the standby twice before that has the lease",
         ),
         known_failure(
-            "340232 --faults=links",
-            "silent",
-            "a party whose own re-INVITE was lost rejects the move with 491, which then waits for its retransmission",
+            "361302 --faults=links",
+            "no node serves",
+            "under packet loss, the standby gets the address 2.5 s after the holder has lost it",
         ),
         known_failure(
             "350244",
@@ -98,9 +98,37 @@ def known_failure(arguments: str, violation: str, cause: str):
             "after a split, the replaced holder gets the address back, but leaves the lease to its peer for 5 s",
         ),
         known_failure(
+            "360727 --faults=links",
+            "the standby has taken over",
+            "the switch returns during a trial of each node, and the standby's gets the first response",
+        ),
+        *(
+            known_failure(
+                f"{seed} --faults=links",
+                "silent",
+                "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
+            )
+            for seed in (340232, 360542, 361324)
+        ),
+        known_failure(
+            "361394 --faults=links",
+            "starts another session",
+            "a node repeats its peer's unreplicated INVITE with its own relay's address in the o= line",
+        ),
+        known_failure(
             "321691",
             "answered by box",
             "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
+        ),
+        known_failure(
+            "350712",
+            "never connected to the target",
+            "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
+        ),
+        known_failure(
+            "350686",
+            "CDRs conflict",
+            "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
         ),
     ],
 )
