@@ -23,7 +23,7 @@ import orjson
 
 from proxy.limits import counters as counter_ids
 from proxy.shm.change_reader import TableChangeLogReader
-from proxy.shm.node_health import AWAITS_DATABASE_KEY, publish_health_value
+from proxy.shm.node_health import AWAITS_DATABASE_KEY, publish_health_value, read_health_indicator
 from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
@@ -534,7 +534,7 @@ class StorageProcess:
     def _describe_health_problems(self) -> dict[str, str]:
         """Return the current database faults for the health check, as a mapping from fault name to explanation."""
         impairments = {}
-        if any(group.is_down for group in self.database_set.failover_groups):
+        if read_health_indicator(self.process_context.tables.periodic_task_runs, AWAITS_DATABASE_KEY):
             for file in filter(None, map(sqlite_file, self.process_context.config.storage.sql_urls)):
                 if not file.exists():
                     impairments["tables"] = f"{file} does not exist: run `sipherd db create`"
