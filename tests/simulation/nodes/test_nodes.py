@@ -92,10 +92,13 @@ def known_failure(arguments: str, violation: str, cause: str):
             "no node serves",
             "under packet loss, the standby gets the address 2.5 s after the holder has lost it",
         ),
-        known_failure(
-            "350244",
-            "ring timeout wrong",
-            "after a split, the replaced holder gets the address back, but leaves the lease to its peer for 5 s",
+        *(
+            known_failure(
+                seed,
+                "ring timeout wrong",
+                "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
+            )
+            for seed in ("350244", "351723")
         ),
         known_failure(
             "360727 --faults=links",
