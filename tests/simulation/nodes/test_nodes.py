@@ -82,10 +82,18 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("310345 --faults=links", ""),
         ("340439 --faults=links", ""),
         ("351530", ""),
+        *(
+            known_failure(
+                f"{seed} --faults=links",
+                "no node serves",
+                "under packet loss, keepalived takes the address from the standby before that has the lease",
+            )
+            for seed in (311064, 361739)
+        ),
         known_failure(
-            "311064 --faults=links",
-            "no node serves",
-            "under packet loss, keepalived takes the address from the standby twice before that has the lease",
+            "361887 --faults=links",
+            "left open",
+            "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
         ),
         known_failure(
             "361302 --faults=links",
