@@ -233,7 +233,7 @@ class ServiceMover:
         return f"{count_calls()} calls are still on the media relay {url}: see `sipherd ctl rtpengine_calls`"
 
     def end_maintenance(self) -> Outcome:
-        """Let this node serve again, and wait until it does or could. Remaining problems are warnings."""
+        """End maintenance, and wait until this node serves or is a ready standby. Remaining problems are warnings."""
         self._require_virtual_ip()
         has_changed = bool(self._failover["maintenance"])
         call_server(self._directory, "cluster_maintenance", 0)

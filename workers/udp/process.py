@@ -233,7 +233,7 @@ class UdpWorker:
             self.loop.once_per_second_tasks.append(self.media_relay_updater.ping_relays)
 
     def _watch_media_relay_socket(self, fd: int) -> None:
-        """Have the event loop read a new media relay socket."""
+        """Register a new media relay socket with the event loop."""
         client = self.worker_context.features[MediaAnchor].relay_client
         self.loop.read_handler_by_fd[fd] = partial(self.media_relay_sockets.receive, fd, client, self.loop.proxy_core)
         self.poller.register(fd, select.EPOLLIN)
@@ -438,7 +438,7 @@ class UdpWorker:
         self.loop.proxy_core.receive_batch(buffered)
 
     def _wait_for_task_processes(self, deadline: float) -> None:
-        """Wait at start-up until the tasks are ready. If one cannot start, only a restarted worker goes on."""
+        """Wait at start-up until the tasks are ready. If one cannot start, only a restarted worker continues."""
         try:
             while not self.task_links.poll_ready() and time.monotonic() < deadline:
                 self.lifecycle.wait_for_supervisor(_STARTUP_POLL_INTERVAL_MS)

@@ -26,7 +26,7 @@ from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 def rewrite_sdp_for_stateless_forwarding(
     worker: WorkerContext, message: Message, callback: Callable[[Message], None], destination: Address | None = None
 ) -> bool:
-    """Have the media relay rewrite the SDP of a message that is forwarded without a transaction.
+    """Rewrite the SDP of a statelessly forwarded message through the media relay.
 
     Return True if `callback` will be called with the message to forward. Return False if no relay is involved, and the
     message can be forwarded at once.
