@@ -45,7 +45,8 @@ def prepare_runtime_dir(directory: Path) -> None:
         finally:
             probe.unlink(missing_ok=True)
     except OSError as error:
-        raise ShmError(f"{directory} is not writable: {error.strerror}.") from None
+        remedy = " Give this user access, or change [node] runtime_dir." if isinstance(error, PermissionError) else ""
+        raise ShmError(f"{directory} is not writable: {error.strerror}.{remedy}") from None
 
 
 def lock_runtime_dir(directory: Path) -> int:

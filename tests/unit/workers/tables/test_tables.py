@@ -30,6 +30,7 @@ from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_TOO_OLD
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.table_integrity import table_intact_since_ms
 from proxy.versions.hlc import HybridClock
+from tests.support.workers.child_fixtures import without_root_privileges
 from workers.settings.cluster import ClusterSettings
 from workers.settings.phones import LocationSettings
 from workers.settings.sections import Config
@@ -510,3 +511,9 @@ def test_full_disk_error_names_directory(tmp_path):
         prepare_runtime_dir(tmp_path)
     prepare_runtime_dir(tmp_path)
     assert not list(tmp_path.iterdir())
+
+
+def test_directory_of_another_user_error_names_the_remedy(tmp_path):
+    tmp_path.chmod(0o555)
+    with without_root_privileges(), pytest.raises(ShmError, match=r"Permission denied\. .* \[node] runtime_dir"):
+        prepare_runtime_dir(tmp_path)
