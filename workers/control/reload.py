@@ -15,7 +15,8 @@ from workers.control.client import ControlAccessDenied, ServerNotResponding, Ser
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
-RELOAD_TIMEOUT_S: Final = 80.0  # the validation may take 30 s, the vote 10 s, and starting new workers 30 s
+# The validation may take 30 s, the vote 10 s, starting new workers 30 s, and applying the revision 5 s.
+RELOAD_TIMEOUT_S: Final = 80.0
 _RELOAD_RESULT_POLL_INTERVAL_S: Final = 0.02
 
 

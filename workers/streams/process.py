@@ -68,6 +68,7 @@ class StreamTransportProcess:
         self.shared_ticket_key = process_context.stream_tables.tls_ticket_key
         self.ticket_key = self.shared_ticket_key.current(time.time())
         self.dispatcher_to_workers = WorkerDispatcher(process_context)
+        self.tls_file_metadata = stat_tls_files(process_context.config.tls)
         self.loop = ConnectionEventLoop(
             self.flow_table,
             process_context.stream_tables.outgoing_message_queues[process_context.index],
@@ -80,7 +81,6 @@ class StreamTransportProcess:
         )
         self.loop.flood_guard = _create_flood_guard(process_context)
         self.resetter = ConnectionResetter(process_context, self.loop.connection_by_address)
-        self.tls_file_metadata = stat_tls_files(process_context.config.tls)
         process_context.reload_prepare_callback = self.prepare_reload
 
     def build_connection_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
@@ -156,6 +156,8 @@ class StreamTransportProcess:
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
+        # Read before the certificates, so that one which is renewed during the reload is loaded afterwards.
+        tls_file_metadata = stat_tls_files(process_context.config.tls)
         handshaker = self.build_connection_handshaker(process_context)
         limits = build_stream_limits(process_context.config)
         flood_guard = _create_flood_guard(process_context)
@@ -164,7 +166,7 @@ class StreamTransportProcess:
             self.loop.flood_guard = flood_guard
             self.loop.connection_handshaker = handshaker
             self.loop.connection_limiter.limits = limits
-            self.tls_file_metadata = stat_tls_files(process_context.config.tls)
+            self.tls_file_metadata = tls_file_metadata
             self.update_cert_days_left()
 
         return commit

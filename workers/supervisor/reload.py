@@ -3,6 +3,7 @@
 The files are validated in a separate process. The resulting revision is offered to every process
 except the workers. New workers then load it while the old ones serve, so a slow policy delays no
 request and starts in a clean interpreter. When all are ready, the revision is committed and they take over.
+The reload is reported once every process has applied the revision.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ _VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
 # part of that time during which it runs at idle priority
 VALIDATION_TIME_AT_IDLE_PRIORITY_S: Final = 3.0
 RELOAD_PREPARE_TIMEOUT_S: Final = 10.0  # time limit for all processes to prepare
+RELOAD_APPLY_TIMEOUT_S: Final = 5.0  # how long the report waits for them to apply the committed revision
 _RELOAD_PROGRESS_POLL_INTERVAL_S: Final = 0.02
 MAX_REPORTED_ERRORS: Final = 10
 MAX_ERROR_MESSAGE_CHARS: Final = 400
@@ -79,6 +81,9 @@ class ReloadProcedure:
             previous = ConfigRevision(self.supervisor_resources.config, self.supervisor_resources.policy_bytecode)
             yield WaitCondition(partial(self._commit, revision))
             yield WaitCondition(lambda: self.worker_generations.starting_generation is None)
+            yield WaitCondition(
+                lambda: not self._list_outdated_slots(), RELOAD_APPLY_TIMEOUT_S, _RELOAD_PROGRESS_POLL_INTERVAL_S
+            )
             yield WaitCondition(partial(self._report_success, previous, revision))
 
     def _validate(self) -> ReloadOrUpgradeSteps[ConfigRevision]:
@@ -133,18 +138,32 @@ class ReloadProcedure:
         """Return the comma-separated names of the processes that gave a certain response to a reload.
 
         `vote` selects the response: True for processes that can apply the new configuration, False
-        for those that cannot, and None for those that have not responded yet. Workers, and processes
-        that still run an older program version, do not vote.
+        for those that cannot, and None for those that have not responded yet.
         """
-        resources = self.supervisor_resources
+        state = self.supervisor_resources.config_reload_state
         return ", ".join(
             slot.process_title
-            for slot in self.child_slots
-            if slot.pid
-            and not slot.generation
-            and slot.program_number == resources.live_upgrade_history.exec_sequence_number
-            and resources.config_reload_state.is_config_accepted_by_process(slot.row) is vote
+            for slot in self._list_voting_slots()
+            if state.is_config_accepted_by_process(slot.row) is vote
         )
+
+    def _list_voting_slots(self) -> list[ChildProcessSlot]:
+        """Return the running processes that take part in a reload. Workers and older program versions do not."""
+        program_number = self.supervisor_resources.live_upgrade_history.exec_sequence_number
+        return [
+            slot
+            for slot in self.child_slots
+            if slot.pid and not slot.generation and slot.program_number == program_number
+        ]
+
+    def _list_outdated_slots(self) -> list[ChildProcessSlot]:
+        """Return the processes that have yet to apply the committed revision, which each does at its next heartbeat."""
+        state = self.supervisor_resources.config_reload_state
+        return [
+            slot
+            for slot in self._list_voting_slots()
+            if state.get_active_revision(slot.row) != state.committed_revision_number
+        ]
 
     def _commit(self, revision: ConfigRevision) -> bool:
         resources = self.supervisor_resources
@@ -168,6 +187,8 @@ class ReloadProcedure:
             "reloaded", edition=resources.config_reload_state.committed_revision_number, changed=summary
         )
         self._publish_outcome(change_summary=summary)
+        for slot in self._list_outdated_slots():
+            resources.log.warning("process has not applied the reload yet", what=slot.process_title)
         for slot in self.child_slots:
             if (
                 changed

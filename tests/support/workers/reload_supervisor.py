@@ -96,6 +96,11 @@ class World:
             child.poll()
         self.tick()
 
+    def finish_reload(self, *children: Process) -> None:
+        """Let some or all children vote on the offered revision, and then apply it."""
+        for _ in range(2):
+            self.poll_children(*children)
+
     def request_reload(self, revision: ConfigRevision | None, status: int = 0, output: bytes = b"") -> None:
         """Request a reload whose validation process ends with this result."""
         self.scheduler.queue_reload()

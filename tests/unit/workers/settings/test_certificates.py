@@ -130,6 +130,10 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     process.loop.connection_limiter = SimpleNamespace()
     process.prepare_reload(context)()
     assert (counted.get(TLS_CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), "loaded by the reload"
+    commit = process.prepare_reload(context)
+    os.utime(key, (2, 2))
+    commit()
+    assert renewed(lambda: None), "a file that changes during a reload is loaded afterwards"
     tables[0].reset()
     assert process.update_cert_days_left() == 4
     assert counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 0, "only one of several processes reports it"

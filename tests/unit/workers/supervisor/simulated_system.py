@@ -285,9 +285,9 @@ class System:
             else:
                 self.property.up.add(pid)
                 self.property.rows.heartbeats[slot.row] += 1
-                self.property.config_reload_state.report_readiness_for_revision(
-                    slot.row, self.property.config_reload_state.proposed_revision_number, True
-                )
+                reload_state = self.property.config_reload_state
+                reload_state.report_readiness_for_revision(slot.row, reload_state.proposed_revision_number, True)
+                reload_state.set_active_revision(slot.row, reload_state.committed_revision_number)
                 if self.stage is SupervisorLifecycleStage.STOPPING:
                     self.machine.end(pid, ExitCode.OK)
         self.assert_sockets_are_read()

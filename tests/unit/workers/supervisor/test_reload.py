@@ -30,6 +30,7 @@ from workers.settings.sections import Config
 from workers.supervisor.reload import (
     MAX_ERROR_MESSAGE_CHARS,
     MAX_REPORTED_ERRORS,
+    RELOAD_APPLY_TIMEOUT_S,
     RELOAD_PREPARE_TIMEOUT_S,
     VALIDATION_TIME_AT_IDLE_PRIORITY_S,
     load_config_revision,
@@ -69,7 +70,34 @@ def test_revision_is_committed_once_all_children_accept():
         child.poll()
         assert (child.config, child.policy_bytecode, child.commits) == (NEW, NEW_CODE, 1)
     assert [world.config_reload_state.get_active_revision(row) for row in (1, 2)] == [2, 2]
+    world.tick()
     assert world.log_lines == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
+
+
+def test_reload_is_reported_only_when_every_child_has_applied_it():
+    """Otherwise a new connection could get the old certificate after `sipherd reload` has returned."""
+    world = World()
+    first, second = world.children
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children()
+    world.poll_children(first)
+    assert (ReloadOutcome.read(world.tables.reload_outcome).ended, world.log_lines) == (0, [])
+    world.poll_children(second)
+    assert ReloadOutcome.read(world.tables.reload_outcome).ended == 1
+    assert [event for event, _ in world.log_lines] == ["reloaded"]
+
+
+def test_child_that_blocks_after_the_commit_is_named_and_applies_it_later():
+    world = World()
+    first, second = world.children
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children()
+    first.poll()
+    world.tick(RELOAD_APPLY_TIMEOUT_S + 0.1)
+    assert ReloadOutcome.read(world.tables.reload_outcome)[:3] == (1, 1, 2)
+    assert world.log_lines[1:] == [("process has not applied the reload yet", {"what": "process 2"})]
+    second.poll()
+    assert second.config == NEW
 
 
 def test_long_list_of_changes_is_truncated():
@@ -77,7 +105,7 @@ def test_long_list_of_changes_is_truncated():
     world, names = World(), [f"customer-{number:03}".ljust(64, "x") for number in range(500)]
     config = Config.model_validate({"gateways": {name: {} for name in names}})
     world.request_reload(ConfigRevision(config, NEW_CODE))
-    world.poll_children()
+    world.finish_reload()
     expected = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])
     assert ReloadOutcome.read(world.tables.reload_outcome) == (1, 1, 2, expected, [])
 
@@ -131,19 +159,19 @@ def test_child_of_previous_program_is_not_asked():
     world = World()
     world.slots[1].program_number = 0
     world.request_reload(ConfigRevision(NEW, CODE))
-    world.poll_children(world.children[0])
+    world.finish_reload(world.children[0])
     assert world.config == NEW
     assert world.log_lines[-1] == ("older process keeps its settings", {"what": "process 2"})
     world.request_reload(ConfigRevision(NEW, NEW_CODE))
-    world.poll_children(world.children[0])
+    world.finish_reload(world.children[0])
     assert world.log_lines[-1][0] == "reloaded"  # no warning, because no setting has changed
     world.slots[1].is_expected_to_exit = True
     world.request_reload(ConfigRevision(OLD, NEW_CODE))
-    world.poll_children(world.children[0])
+    world.finish_reload(world.children[0])
     assert world.log_lines[-1][0] == "reloaded"  # no warning, because it exits when its calls end
     world.slots[1].is_expected_to_exit, world.slots[1].pid = False, 0
     world.request_reload(ConfigRevision(NEW, NEW_CODE))
-    world.poll_children(world.children[0])
+    world.finish_reload(world.children[0])
     # no warning, because its replacement runs this program
     assert world.log_lines[-1][0] == "reloaded"
     assert ReloadOutcome.read(world.tables.reload_outcome)[:3] == (4, 4, 5)
@@ -152,7 +180,7 @@ def test_child_of_previous_program_is_not_asked():
 def test_same_policy_in_different_encoding_is_no_change():
     world = World()
     world.request_reload(ConfigRevision(OLD, marshal.dumps("policy", 2)))
-    world.poll_children()
+    world.finish_reload()
     assert world.log_lines == [("reloaded", {"edition": 2, "changed": "nothing"})]
 
 
@@ -338,7 +366,7 @@ def test_requests_during_reload_cause_one_more_reload():
     world.request_reload(ConfigRevision(NEW, CODE))
     for _ in range(10):
         world.scheduler.queue_reload()
-    world.poll_children()
+    world.finish_reload()
     assert world.validation_count == 2
     world.end_validation(ProcessExit(77, ExitCode.CRASHED))
     assert world.scheduler.next_deadline(world.now) == NO_DEADLINE
@@ -353,9 +381,8 @@ def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
     world.request_reload(ConfigRevision(NEW, CODE))
     world.scheduler.queue_upgrade()
     world.scheduler.queue_reload()
-    for child in world.children:
-        child.poll()
-    for _ in range(3):
+    world.finish_reload()
+    for _ in range(2):
         world.tick()
     assert (trials, world.validation_count) == ([1], 2)
     world.end_validation(ProcessExit(77, ExitCode.CRASHED))
