@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-GATES = ["debian-13", "full", "lowest-dependencies", "newest-python", "rtpengines", "sanitizers", "upgrades"]
+GATES = ["debian-13", "full", "lowest-dependencies", "newest-python", "rtpengines", "sanitizers", "seeds", "upgrades"]
 
 
 class Checkout:
@@ -18,7 +18,7 @@ class Checkout:
         (root / ".ci").mkdir()
         for name in (".ci/gate", ".ci/prepare"):
             shutil.copy(ROOT / name, root / name)
-        for name in (".ci/chroot", ".ci/dependencies", ".ci/rtpengines", ".ci/upgrades", "test"):
+        for name in (".ci/chroot", ".ci/dependencies", ".ci/rtpengines", ".ci/seeds", ".ci/upgrades", "test"):
             (root / name).write_text('#!/bin/sh\necho "$SIPHERD_FULL $0 $*" >>log\n. ./during-check\n')
             (root / name).chmod(0o755)
         (root / "during-check").write_text("true")
@@ -56,6 +56,7 @@ def test_checks_may_run_separately_and_each_runs_once(checkout):
     assert checkout.list_missing() == GATES[1:]
     assert checkout.run(".ci/gate").returncode == 0
     assert checkout.list_missing() == []
+    product_hash = (checkout.root / ".ci/passed/seeds").read_text().split()[2]
     assert [line.strip() for line in (checkout.root / "log").read_text().splitlines()] == [
         ".ci/chroot",
         "1 ./test",
@@ -63,6 +64,7 @@ def test_checks_may_run_separately_and_each_runs_once(checkout):
         ".ci/dependencies python3.15 highest",
         ".ci/rtpengines",
         "./test --debug",
+        f".ci/seeds {product_hash}",
         ".ci/upgrades",
     ]
 

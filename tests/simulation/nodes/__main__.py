@@ -24,6 +24,7 @@ from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.corruptions import find_unnoticed_corruptions
 from tests.simulation.nodes.faults import FAULTS
+from tests.simulation.nodes.known_failures import is_known_failure
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.simulation.nodes.simulation import Scenario, Simulation
@@ -32,20 +33,20 @@ from tests.support.cluster.simulated_machine import Machine
 TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
 
 
-def parse_arguments() -> argparse.Namespace:
-    def names(text: str) -> tuple[str, ...]:
-        return tuple({"links": LINK_FAULTS, "relays": RELAY_FAULTS}.get(text) or filter(None, text.split(",")))
+def parse_names(text: str) -> tuple[str, ...]:
+    """Return the names in a comma-separated list, or those of a group of faults."""
+    return tuple({"links": LINK_FAULTS, "relays": RELAY_FAULTS}.get(text) or filter(None, text.split(",")))
 
+
+def parse_arguments() -> argparse.Namespace:
     def seeds(text: str) -> range:
         first, _, last = text.partition("-")
         return range(int(first), int(last or first) + 1)
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
-    parser.add_argument(
-        "--faults", type=names, default=tuple(FAULTS), help=", ".join([*FAULTS, *LINK_FAULTS, *RELAY_FAULTS])
-    )
-    parser.add_argument("--kinds", type=names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS))
+    parser.add_argument("--faults", help=", ".join([*FAULTS, *LINK_FAULTS, *RELAY_FAULTS]))
+    parser.add_argument("--kinds", type=parse_names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS))
     parser.add_argument("--habits", type=parse_habits, default=(), help="with links or relays: " + ", ".join(Habit))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
@@ -54,6 +55,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--full", action="store_true", help="with --trace: whole messages")
     parser.add_argument("--verbose", action="store_true", help="also list the excused violations")
     parser.add_argument("--corrupt", action="store_true", help="check that the ledger notices each corrupted CDR")
+    parser.add_argument("--expect-known", action="store_true", help="succeed if only listed known failures occur")
     return parser.parse_args()
 
 
@@ -70,11 +72,12 @@ def print_trace(simulation: Simulation, violations: list[Violation], is_full: bo
 
 def main() -> int:
     options, machine = parse_arguments(), Machine()
+    faults = tuple(FAULTS) if options.faults is None else parse_names(options.faults)
     totals: Counter[str] = Counter()
     gc.freeze()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():
         for seed in (seed for seeds in options.seeds for seed in seeds):
-            scenario = Scenario.from_seed(seed, options.faults)
+            scenario = Scenario.from_seed(seed, faults)
             scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden, habits=options.habits)
             if options.layout:
                 scenario = replace(scenario, is_anycast=options.layout == "anycast")
@@ -93,12 +96,14 @@ def main() -> int:
             totals.update(
                 seeds=1,
                 failed_seeds=int(bool(violations)),
+                known_failures=int(is_known_failure(seed, options.faults or "", "\n".join(map(str, violations)))),
                 calls=len(simulation.calls),
                 excused_calls=result.excused_call_count,
                 superseded_cdrs=superseded,
             )
     print(json.dumps(totals))
-    return 1 if totals["failed_seeds"] else 0
+    expected = totals["known_failures"] if options.expect_known else 0
+    return 1 if totals["failed_seeds"] > expected else 0
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from loadtests.nodes.warm_start import ForkServerClient
 from loadtests.reliability.layouts.definitions import LAYOUTS
 from loadtests.reliability.layouts.table import PAGE, format_table
 from tests.simulation.nodes.faults import FAULTS
+from tests.simulation.nodes.known_failures import KNOWN_FAILURES, KnownFailure
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.support.sizes import sized
@@ -55,10 +56,11 @@ class KnownViolation(Exception):
     """A seed still has the violation for which it is listed."""
 
 
-def known_failure(arguments: str, violation: str, cause: str):
-    """Return a case that must fail with this violation. When it passes, it becomes an ordinary case."""
-    mark = pytest.mark.xfail(strict=True, raises=KnownViolation, reason=cause)
-    return pytest.param(arguments, violation, marks=mark, id=arguments)
+def expected_failure(seed: int, known: KnownFailure):
+    """Return a case that must fail with its listed violation. When it passes, it becomes an ordinary case."""
+    arguments = f"{seed} --faults={known.faults}" if known.faults else str(seed)
+    mark = pytest.mark.xfail(strict=True, raises=KnownViolation, reason=known.cause)
+    return pytest.param(arguments, known.violation, marks=mark, id=arguments)
 
 
 @pytest.mark.parametrize(
@@ -82,65 +84,7 @@ def known_failure(arguments: str, violation: str, cause: str):
         ("310345 --faults=links", ""),
         ("340439 --faults=links", ""),
         ("351530", ""),
-        *(
-            known_failure(
-                f"{seed} --faults=links",
-                "no node serves",
-                "under packet loss, keepalived takes the address from the standby before that has the lease",
-            )
-            for seed in (311064, 361739)
-        ),
-        known_failure(
-            "361887 --faults=links",
-            "left open",
-            "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
-        ),
-        known_failure(
-            "361302 --faults=links",
-            "no node serves",
-            "under packet loss, the standby gets the address 2.5 s after the holder has lost it",
-        ),
-        *(
-            known_failure(
-                seed,
-                "ring timeout wrong",
-                "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
-            )
-            for seed in ("350244", "351723")
-        ),
-        known_failure(
-            "360727 --faults=links",
-            "the standby has taken over",
-            "the switch returns during a trial of each node, and the standby's gets the first response",
-        ),
-        *(
-            known_failure(
-                f"{seed} --faults=links",
-                "silent",
-                "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
-            )
-            for seed in (340232, 360542, 361324)
-        ),
-        known_failure(
-            "361394 --faults=links",
-            "starts another session",
-            "a node repeats its peer's unreplicated INVITE with its own relay's address in the o= line",
-        ),
-        known_failure(
-            "321691",
-            "answered by box",
-            "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
-        ),
-        known_failure(
-            "350712",
-            "never connected to the target",
-            "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
-        ),
-        known_failure(
-            "350686",
-            "CDRs conflict",
-            "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
-        ),
+        *(expected_failure(seed, known) for known in KNOWN_FAILURES for seed in known.seeds),
     ],
 )
 def test_seed_that_has_failed(simulate, arguments, violation):
@@ -148,6 +92,26 @@ def test_seed_that_has_failed(simulate, arguments, violation):
     if violation and violation in result.stdout:
         raise KnownViolation(result.stdout)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("listed", "option", "status"),
+    [
+        ("(0,), 'kill', 'CDR missing'", "--expect-known", 0),
+        ("(0,), 'kill', 'CDR missing'", "--verbose", 1),
+        ("(1,), 'kill', 'CDR missing'", "--expect-known", 1),
+        ("(0,), 'links', 'CDR missing'", "--expect-known", 1),
+        ("(0,), 'kill', 'no node serves'", "--expect-known", 1),
+    ],
+)
+def test_only_a_listed_failure_is_expected_and_it_is_still_reported(simulate, listed, option, status):
+    before = f"""import tests.simulation.nodes.known_failures as known, workers.timekeeper.dialogs
+known.KNOWN_FAILURES = [known.KnownFailure({listed}, '')]
+workers.timekeeper.dialogs.CdrFile.append = lambda *_: True"""
+    result = simulate("0", "--short", "--faults=kill", "--layout=vip", option, before=before)
+    assert result.returncode == status, result.stdout + result.stderr
+    assert ": CDR missing" in result.stdout
+    assert json.loads(result.stdout.splitlines()[-1])["failed_seeds"] == 1
 
 
 SERVES_AT_ONCE = "from workers.udp import cluster_wait; cluster_wait._MAX_ANYCAST_START_DELAY_S = -1"
