@@ -20,7 +20,10 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
+from tests.simulation.known_failures import is_known_failure
 from workers.system.pure_python import PurePythonImportFinder
+
+_VARIANTS = ("product", "operator", "pauses", "whole-nodes", "failing-writes", "moves", "replays")
 
 
 def main() -> int:
@@ -34,6 +37,7 @@ def main() -> int:
     parser.add_argument("--failing-writes", action="store_true", help="let dialog writes fail, in plain Python")
     parser.add_argument("--moves", action="store_true", help="let the phones change their addresses")
     parser.add_argument("--replays", action="store_true", help="let the caller repeat a call's identifiers")
+    parser.add_argument("--expect-known", action="store_true", help="succeed if only listed known failures occur")
     options = parser.parse_args()
     if options.failing_writes:
         sys.meta_path.insert(0, PurePythonImportFinder())
@@ -48,7 +52,8 @@ def run_seeds(options: argparse.Namespace) -> int:
     from tests.simulation.billing.whole_nodes import WholeNodeSimulation
     from tests.support.cluster.simulated_machine import Machine
 
-    failed = 0
+    failed = known = 0
+    name = " ".join(["billing", *(f"--{each}" for each in _VARIANTS if getattr(options, each.replace("-", "_")))])
     seeds = [seed for text in options.seeds for seed in range(int(text.split("-")[0]), int(text.split("-")[-1]) + 1)]
     combinations = [*product(*DIMENSIONS.values())] if options.product else []
     simulation: Callable[..., Simulation] = OperatedSimulation if options.operator else Simulation
@@ -68,8 +73,9 @@ def run_seeds(options: argparse.Namespace) -> int:
             if violations := run.run():
                 print(f"{tuple(run.scenario)}: {'; '.join(violations)}", flush=True)
                 failed += 1
-    print(f"{failed} of {len(seeds)} seeds failed")
-    return 1 if failed else 0
+                known += is_known_failure(seed, name, "\n".join(violations))
+    print(f"{failed} of {len(seeds)} seeds failed, {known} of them as listed")
+    return 1 if failed > (known if options.expect_known else 0) else 0
 
 
 if __name__ == "__main__":

@@ -22,9 +22,9 @@ from pathlib import Path
 from loadtests.reliability.ledger.habits import Habit, parse_habits
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from loadtests.reliability.ledger.violations import Violation
+from tests.simulation.known_failures import is_known_failure
 from tests.simulation.nodes.corruptions import find_unnoticed_corruptions
 from tests.simulation.nodes.faults import FAULTS
-from tests.simulation.nodes.known_failures import is_known_failure
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.simulation.nodes.simulation import Scenario, Simulation
@@ -73,6 +73,7 @@ def print_trace(simulation: Simulation, violations: list[Violation], is_full: bo
 def main() -> int:
     options, machine = parse_arguments(), Machine()
     faults = tuple(FAULTS) if options.faults is None else parse_names(options.faults)
+    name = "nodes" if options.faults is None else f"nodes --faults={options.faults}"
     totals: Counter[str] = Counter()
     gc.freeze()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():
@@ -96,7 +97,7 @@ def main() -> int:
             totals.update(
                 seeds=1,
                 failed_seeds=int(bool(violations)),
-                known_failures=int(is_known_failure(seed, options.faults or "", "\n".join(map(str, violations)))),
+                known_failures=int(is_known_failure(seed, name, "\n".join(map(str, violations)))),
                 calls=len(simulation.calls),
                 excused_calls=result.excused_call_count,
                 superseded_cdrs=superseded,

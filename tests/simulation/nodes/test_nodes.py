@@ -16,7 +16,6 @@ from loadtests.nodes.warm_start import ForkServerClient
 from loadtests.reliability.layouts.definitions import LAYOUTS
 from loadtests.reliability.layouts.table import PAGE, format_table
 from tests.simulation.nodes.faults import FAULTS
-from tests.simulation.nodes.known_failures import KNOWN_FAILURES, KnownFailure
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.support.sizes import sized
@@ -52,60 +51,46 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
     assert totals["excused_calls"] < totals["calls"] / 20
 
 
-class KnownViolation(Exception):
-    """A seed still has the violation for which it is listed."""
-
-
-def expected_failure(seed: int, known: KnownFailure):
-    """Return a case that must fail with its listed violation. When it passes, it becomes an ordinary case."""
-    arguments = f"{seed} --faults={known.faults}" if known.faults else str(seed)
-    mark = pytest.mark.xfail(strict=True, raises=KnownViolation, reason=known.cause)
-    return pytest.param(arguments, known.violation, marks=mark, id=arguments)
-
-
 @pytest.mark.parametrize(
-    ("arguments", "violation"),
+    "arguments",
     [
-        ("20050 --faults=links", ""),
-        ("30743 --faults=links --short", ""),
-        ("31628 --faults=links --short", ""),
-        ("31735 --faults=links --short", ""),
-        ("31886 --faults=links --short", ""),
-        ("31628", ""),
-        ("200015 --faults=links", ""),
-        ("310043 --faults=links", ""),
-        ("310055 --faults=links", ""),
-        ("320121", ""),
-        ("320441", ""),
-        ("320492", ""),
-        ("320144 320601 320855 320879 321068", ""),  # a restarted anycast node
-        ("320576", ""),
-        ("321149", ""),
-        ("310345 --faults=links", ""),
-        ("340439 --faults=links", ""),
-        ("351530", ""),
-        *(expected_failure(seed, known) for known in KNOWN_FAILURES for seed in known.seeds),
+        "20050 --faults=links",
+        "30743 --faults=links --short",
+        "31628 --faults=links --short",
+        "31735 --faults=links --short",
+        "31886 --faults=links --short",
+        "31628",
+        "200015 --faults=links",
+        "310043 --faults=links",
+        "310055 --faults=links",
+        "320121",
+        "320441",
+        "320492",
+        "320144 320601 320855 320879 321068",  # a restarted anycast node
+        "320576",
+        "321149",
+        "310345 --faults=links",
+        "340439 --faults=links",
+        "351530",
     ],
 )
-def test_seed_that_has_failed(simulate, arguments, violation):
+def test_seed_that_has_failed(simulate, arguments):
     result = simulate(*arguments.split())
-    if violation and violation in result.stdout:
-        raise KnownViolation(result.stdout)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.parametrize(
     ("listed", "option", "status"),
     [
-        ("(0,), 'kill', 'CDR missing'", "--expect-known", 0),
-        ("(0,), 'kill', 'CDR missing'", "--verbose", 1),
-        ("(1,), 'kill', 'CDR missing'", "--expect-known", 1),
-        ("(0,), 'links', 'CDR missing'", "--expect-known", 1),
-        ("(0,), 'kill', 'no node serves'", "--expect-known", 1),
+        ("(0,), 'nodes --faults=kill', 'CDR missing'", "--expect-known", 0),
+        ("(0,), 'nodes --faults=kill', 'CDR missing'", "--verbose", 1),
+        ("(1,), 'nodes --faults=kill', 'CDR missing'", "--expect-known", 1),
+        ("(0,), 'nodes --faults=links', 'CDR missing'", "--expect-known", 1),
+        ("(0,), 'nodes --faults=kill', 'no node serves'", "--expect-known", 1),
     ],
 )
 def test_only_a_listed_failure_is_expected_and_it_is_still_reported(simulate, listed, option, status):
-    before = f"""import tests.simulation.nodes.known_failures as known, workers.timekeeper.dialogs
+    before = f"""import tests.simulation.known_failures as known, workers.timekeeper.dialogs
 known.KNOWN_FAILURES = [known.KnownFailure({listed}, '')]
 workers.timekeeper.dialogs.CdrFile.append = lambda *_: True"""
     result = simulate("0", "--short", "--faults=kill", "--layout=vip", option, before=before)

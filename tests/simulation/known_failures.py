@@ -1,4 +1,4 @@
-"""The seeds of the whole-node simulation that fail for a known cause. Each is a strict expected failure."""
+"""The seeds of the simulations that fail for a known cause. Each is a strict expected failure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ class KnownFailure(NamedTuple):
     """Seeds that fail for one cause."""
 
     seeds: tuple[int, ...]
-    faults: str  # the value of --faults; empty for the default
+    simulation: str  # its package in tests.simulation, and its options
     violation: str  # a part of the ledger's message
     cause: str
 
@@ -17,69 +17,77 @@ class KnownFailure(NamedTuple):
 KNOWN_FAILURES = (
     KnownFailure(
         (311064, 361739),
-        "links",
+        "nodes --faults=links",
         "no node serves",
         "under packet loss, keepalived takes the address from the standby before that has the lease",
     ),
     KnownFailure(
         (361887,),
-        "links",
+        "nodes --faults=links",
         "left open",
         "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
     ),
     KnownFailure(
         (361302,),
-        "links",
+        "nodes --faults=links",
         "no node serves",
         "under packet loss, the standby gets the address 2.5 s after the holder has lost it",
     ),
     KnownFailure(
         (350244, 351723),
-        "",
+        "nodes",
         "ring timeout wrong",
         "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
     ),
     KnownFailure(
         (360727,),
-        "links",
+        "nodes --faults=links",
         "the standby has taken over",
         "the switch returns during a trial of each node, and the standby's gets the first response",
     ),
     KnownFailure(
         (340232, 360542, 361324),
-        "links",
+        "nodes --faults=links",
         "silent",
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
     ),
     KnownFailure(
         (361394,),
-        "links",
+        "nodes --faults=links",
         "starts another session",
         "a node repeats its peer's unreplicated INVITE with its own relay's address in the o= line",
     ),
     KnownFailure(
         (321691,),
-        "",
+        "nodes",
         "answered by box",
         "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
     ),
     KnownFailure(
         (350712,),
-        "",
+        "nodes",
         "never connected to the target",
         "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
     ),
     KnownFailure(
         (350686,),
-        "",
+        "nodes",
         "CDRs conflict",
         "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
+    ),
+    *(
+        KnownFailure(
+            (159360879304,),
+            simulation,
+            "lasts 0.0 to 0.0 s",
+            "a carrier's BYE overtakes its first response with a To tag, so it belongs to no dialog",
+        )
+        for simulation in ("billing", "billing --replays")
     ),
 )
 
 
-def is_known_failure(seed: int, faults: str, messages: str) -> bool:
-    """Return True if the seed is listed for these faults, and the ledger's messages have its listed violation."""
-    return any(
-        seed in known.seeds and faults == known.faults and known.violation in messages for known in KNOWN_FAILURES
-    )
+def is_known_failure(seed: int, simulation: str, messages: str) -> bool:
+    """Return True if the seed is listed for this simulation, and the ledger's messages have its listed violation."""
+    listed = (known for known in KNOWN_FAILURES if seed in known.seeds and simulation == known.simulation)
+    return any(known.violation in messages for known in listed)

@@ -1,0 +1,37 @@
+"""Each listed seed must still fail with its violation. When one passes, make it a regression seed."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from loadtests.nodes.warm_start import ForkServerClient
+from tests.simulation.known_failures import KNOWN_FAILURES
+
+
+class KnownViolation(Exception):
+    """A seed still has the violation for which it is listed."""
+
+
+@pytest.fixture(scope="module")
+def fork_server():
+    with closing(ForkServerClient({"PYTHONHASHSEED": "0"})) as client:
+        yield client
+
+
+def expect_failure(seed, known):
+    mark = pytest.mark.xfail(strict=True, raises=KnownViolation, reason=known.cause)
+    return pytest.param(seed, known, marks=mark, id=f"{known.simulation} {seed}")
+
+
+@pytest.mark.parametrize(
+    ("seed", "known"), [expect_failure(seed, known) for known in KNOWN_FAILURES for seed in known.seeds]
+)
+def test_listed_seed(fork_server, seed, known):
+    package, *options = known.simulation.split()
+    fork_server.preload_module(module := f"tests.simulation.{package}.__main__")
+    result = fork_server.run(["-c", f"from {module} import main\nraise SystemExit(main())", str(seed), *options])
+    if known.violation in result.stdout:
+        raise KnownViolation(result.stdout)
+    assert result.returncode == 0, result.stdout + result.stderr
