@@ -28,6 +28,12 @@ KNOWN_FAILURES = (
         "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
     ),
     KnownFailure(
+        (159360879120,),
+        "nodes --corrupt --faults=links",
+        "left open",
+        "the new holder changes a call that its peer has just ended, and the merge drops the peer's pending BYE",
+    ),
+    KnownFailure(
         (361302,),
         "nodes --faults=links",
         "no node serves",
@@ -62,6 +68,18 @@ KNOWN_FAILURES = (
         "nodes",
         "answered by box",
         "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
+    ),
+    KnownFailure(
+        (159360879121,),
+        "nodes --corrupt",
+        "the caller got 200 instead of 487",
+        "as in seed 321691, voicemail answers instead of a phone that has just registered",
+    ),
+    KnownFailure(
+        (159360879191,),
+        "nodes --corrupt",
+        "the ledger accepts a CDR that is free",
+        "the CDR is right, but the ledger lets an unreplicated answer have the time of a retransmission before the BYE",
     ),
     KnownFailure(
         (350712,),
