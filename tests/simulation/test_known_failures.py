@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from loadtests.nodes.warm_start import ForkServerClient
-from tests.simulation.known_failures import KNOWN_FAILURES
+from tests.support.known_failures import KNOWN_FAILURES
 
 
 class KnownViolation(Exception):

@@ -20,7 +20,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
-from tests.simulation.known_failures import is_known_failure
+from tests.support.known_failures import is_known_failure
 from workers.system.pure_python import PurePythonImportFinder
 
 _VARIANTS = ("product", "operator", "pauses", "whole-nodes", "failing-writes", "moves", "replays")

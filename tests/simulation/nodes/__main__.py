@@ -22,13 +22,13 @@ from pathlib import Path
 from loadtests.reliability.ledger.habits import Habit, parse_habits
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
 from loadtests.reliability.ledger.violations import Violation
-from tests.simulation.known_failures import is_known_failure
 from tests.simulation.nodes.corruptions import find_unnoticed_corruptions
 from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.simulation.nodes.simulation import Scenario, Simulation
 from tests.support.cluster.simulated_machine import Machine
+from tests.support.known_failures import is_known_failure
 
 TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
 

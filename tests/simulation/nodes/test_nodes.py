@@ -90,7 +90,7 @@ def test_seed_that_has_failed(simulate, arguments):
     ],
 )
 def test_only_a_listed_failure_is_expected_and_it_is_still_reported(simulate, listed, option, status):
-    before = f"""import tests.simulation.known_failures as known, workers.timekeeper.dialogs
+    before = f"""import tests.support.known_failures as known, workers.timekeeper.dialogs
 known.KNOWN_FAILURES = [known.KnownFailure({listed}, '')]
 workers.timekeeper.dialogs.CdrFile.append = lambda *_: True"""
     result = simulate("0", "--short", "--faults=kill", "--layout=vip", option, before=before)
