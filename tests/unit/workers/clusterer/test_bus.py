@@ -367,6 +367,7 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
         assert wait_for(lambda: received_frames(two) or two.traffic_counters["bad_frames"] == 2, two) is True
 
 
+@pytest.mark.optimised  # the address sanitizer keeps 256 MB of freed memory
 def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
     one, two = nodes.pair()
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
