@@ -33,10 +33,12 @@ def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
     A peer can receive the messages of a call that uses a virtual IP, that is, a call with a sharing
     tag. Any other call needs the proof only in a split brain. With anycast, a node needs it for
     every call that a peer knows, and so may have adopted.
+
+    A node that seems isolated needs it too. Without the proof, its peer's copy would revive the call.
     """
     store = dialog.store
     if not store.may_lack_peer_changes():
-        return False
+        return store.is_isolated(dialog.sharing_tag)
     if store.rules.is_anycast_cluster:
         is_replicated = DialogReplicationTimestamps(store.table).is_call_known_to_peers(dialog.created_ms)
         return is_replicated or dialog.node != store.rules.node_id
