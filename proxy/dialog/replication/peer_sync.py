@@ -71,10 +71,13 @@ class DialogReplicationTimestamps:
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return created_ms < synced_at + _OUTAGE_DETECTION_DELAY_MS
 
-    def is_after_last_sync(self, wall_ms: int) -> bool:
-        """Return True if this node has not been in sync with its peers since this time."""
+    def may_be_in_outage(self, wall_ms: int) -> bool:
+        """Return True if the present outage of replication may have begun before this time.
+
+        A node still counts as in sync for a moment after its peer has failed, and a failover can be quicker than that.
+        """
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        return wall_ms > synced_at
+        return synced_at < wall_ms + _OUTAGE_DETECTION_DELAY_MS
 
     def may_peer_consider_call_ringing(self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings) -> bool:
         """Return True if a call has failed on this node, but a cluster peer may still record it as ringing.

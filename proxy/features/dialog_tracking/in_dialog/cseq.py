@@ -84,7 +84,7 @@ def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """
     store = dialog.store
     activated_ms = version_timestamp_ms(dialog.sharing_tag_epoch())
-    has_taken_over = DialogReplicationTimestamps(store.table).is_after_last_sync(activated_ms)
+    has_taken_over = DialogReplicationTimestamps(store.table).may_be_in_outage(activated_ms)
     is_unknown = dialog.cas_token == NOT_YET_REPLICATED_SENTINEL
     if not (is_unknown or store.is_split_brain() or (store.has_lost_peer() and not has_taken_over)):
         return
