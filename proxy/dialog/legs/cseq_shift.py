@@ -188,6 +188,18 @@ def is_unrecorded_request(party: Party, cseq: int) -> bool:
     return _read_entry(party)[1] > 0 and cseq <= party.own_cseq and not is_recorded
 
 
+def note_unrecorded_request(recipient: Party, sent_cseq: int) -> bool:
+    """Record a request for which `is_unrecorded_request` holds, so that its ACK gets the same CSeq.
+
+    Return False if its sender has sent another request since the gap, because the shift must then stay as it is.
+    """
+    sender, received_cseq = recipient.other, sent_cseq - recipient.prior_shift
+    if not sender.cseq <= recipient.shift_base < received_cseq:
+        return False
+    sender.cseq = recipient.shift_base = received_cseq
+    return True
+
+
 def _read_tenure(party: Party) -> int:
     """Return a number that changes whenever another node becomes responsible for the call."""
     return party.dialog.sharing_tag_epoch() or party.dialog.store.rules.node_id

@@ -31,7 +31,7 @@ from proxy.dialog.feature_state.bridge import (
     TransferState,
 )
 from proxy.dialog.feature_state.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
-from proxy.dialog.legs.cseq_shift import cseq_before_forwarding, is_unrecorded_request
+from proxy.dialog.legs.cseq_shift import cseq_before_forwarding, is_unrecorded_request, note_unrecorded_request
 from proxy.dialog.legs.local_requests import build_from_and_to_headers
 from proxy.dialog.legs.pending_byes import mark_byes_pending
 from proxy.dialog.states import DialogState, EndReason
@@ -480,7 +480,7 @@ class BridgeManager(BridgedCalls, CallObserver):
     def _acknowledge_unrecorded_reinvite(self, response: Message) -> None:
         """Send the ACK for a re-INVITE that a failed node has forwarded without replicating its CSeq.
 
-        This node has shifted the numbers since, so the sender's ACK would not match, and the receiver would hang up.
+        This node has shifted the numbers since, so the sender's ACK might not match, and the receiver would hang up.
         """
         is_answer = response.cseq_method == "INVITE" and response.status >= 200
         dialog = self.dialog_tracker.match_dialog(response) if is_answer else None
@@ -488,6 +488,7 @@ class BridgeManager(BridgedCalls, CallObserver):
             return
         if (ack := self.in_dialog_sender.build_ack(dialog.recipient(), response.cseq, b"")) is not None:
             ack.send()
+        dialog.recipient().update(note_unrecorded_request, response.cseq)
 
     def _is_orphaned_2xx(self, response: Message, dialog: Dialog, bridge: Bridge) -> bool:
         """Return True for a 2xx to an INVITE that the server sent for a transfer that is now over.
