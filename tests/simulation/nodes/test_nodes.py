@@ -181,12 +181,18 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
 
 def test_new_node_continues_the_cseq_and_sdp_of_messages_that_were_not_replicated(simulate):
     """The seeds 30743 and 31628 once met such an answer, and 31735 and 31886 such a request."""
-    result = simulate(*sized([], full=["--step=0.004", "--seeds=3"]), module="unreplicated")
+    result = simulate(*sized(["--step=0.004"], full=["--step=0.004", "--seeds=3"]), module="unreplicated")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_call_whose_bye_has_crossed_a_failover_is_billed_until_that_bye(simulate):
     result = simulate(*sized(["--faults", "move", "kill"], full=["--step=0.2", "--seeds=3"]), module="lost_bye")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_bye_that_is_retransmitted_after_a_quick_failover_keeps_its_cseq(simulate):
+    """In seed 2, the standby gets the lease before it misses its peer's heartbeats."""
+    result = simulate("--faults=kill", "--step=0.5", "--seeds=3", module="lost_bye")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -201,7 +207,9 @@ def test_failover_with_a_move_follows_its_documented_code_path(simulate):
 
 
 def test_no_callee_is_left_ringing_when_a_link_fails(simulate):
-    result = simulate(*sized(["--faults", "active-private", "active-unplugged"], full=[]), module="lost_cancel")
+    result = simulate(
+        *sized(["--faults", "active-private", "active-unplugged", "router-silent"], full=[]), module="lost_cancel"
+    )
     assert result.returncode == 0, result.stdout + result.stderr
 
 
