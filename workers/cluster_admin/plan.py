@@ -324,6 +324,7 @@ class Planner:
         if self._options.undo and own_files != last and is_everywhere and not has_skipped_nodes:
             # A deployment tool has copied a version to all nodes, and so that is the one to take back.
             log = [*log, self._new_version(log, own_files)]
+            self._removable |= {name for name in own_files if not os.path.isabs(name)}
             return self._append_return(log, self._keep_linked_certificates(log[-2], own_files)), []
         wanted = self._keep_linked_certificates(self._select_earlier_version(log), last)
         new = self._select_shared(wanted.files)
