@@ -126,13 +126,15 @@ class ApplyRun:
             # Among the standbys, this node is last, because it is the hardest to restore.
             for node in sorted(self._nodes, key=lambda node: (node.state.is_active, node is self._own)):
                 self._update(node)
+            self._finish_nodes()
         except SipherdError as error:
-            raise SipherdError(f"{str(error).removesuffix('.')}.\n{self._restore()}") from None
+            cause = f"{str(error).removesuffix('.')}."
+            raise SipherdError(f"{cause}\n{self._restore(cause)}") from None
         finally:
             self._result["nodes"] = [node.describe_work(is_complete=False) for node in self._nodes]
             self._result["changed"] = any(node.may_have_installed or node.may_have_loaded for node in self._nodes)
         self._record_success()
-        self._finish()
+        self._report_version()
 
     def _record_success(self) -> None:
         for node in self._nodes:
@@ -308,13 +310,15 @@ class ApplyRun:
         if (mover := self._find_mover()) and (moved := mover.vacate(node.number, _REJOIN_TIMEOUT_S)):
             self._say(moved)
 
-    def _finish(self) -> None:
+    def _finish_nodes(self) -> None:
         for node in reversed(self._nodes):
             if node.may_have_installed or node.state.is_unfinished:
                 try:
                     self._step(node, "finish")
                 except StepFailed as error:
                     self._warn(error.reasons.removesuffix("."))
+
+    def _report_version(self) -> None:
         version = self._own.change.log[-1]
         name = f"version {version.number}" + (f" (as version {version.restores})" if version.restores else "")
         self._report_renumbering()
@@ -338,8 +342,8 @@ class ApplyRun:
 
     # -- after a failure ---------------------------------------------------------------------------
 
-    def _restore(self) -> str:
-        """Return all changed nodes to their former state, and say how far that has worked."""
+    def _restore(self, cause: str) -> str:
+        """Return all changed nodes to their former state, and say how far that has worked. `cause` is the failure."""
         lines = []
         is_restored = True
         # The node that has failed comes first, because it must serve again before another one leaves the service.
@@ -349,7 +353,8 @@ class ApplyRun:
                 if node.may_have_loaded and node.action and (node.state.is_running or node.action == "restart"):
                     lines.append(self._restore_server(node, node.action))
             except SipherdError as error:
-                lines.append(f"{str(error).removesuffix('.')}.")
+                line = f"{str(error).removesuffix('.')}."
+                lines.append(f"Restoring node {node.number} has failed for the same reason." if line == cause else line)
                 is_restored = False
         if not is_restored:
             lines.append("Not every node is restored")
