@@ -258,7 +258,13 @@ def test_the_right_node_holds_the_lease(simulate):
 
 def test_some_node_serves_on_ordinary_networks(simulate):
     former_failures = ("70068", "70300", "80075", "90222", "90235", "101185", "110472", "121266", "130204")
-    result = simulate("--pairs", f"0-{sized(1, full=499)}", *former_failures, module="availability")
+    result = simulate("--pairs", *former_failures, module="availability")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("seeds", sized(["0-1"], full=[f"{first}-{first + 99}" for first in range(0, 500, 100)]))
+def test_some_node_serves_under_overlapping_faults(simulate, seeds):
+    result = simulate(seeds, module="availability")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
