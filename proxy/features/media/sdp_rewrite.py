@@ -245,6 +245,8 @@ class PendingSdpRewrite:
         self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(
             self.receiver.sender_tag, self.receiver.tag
         )
+        if not session.relay_name and self.dialog.has_bridge_state():
+            self._prefer_relay_of_transferred_call(session)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
             return
@@ -253,6 +255,24 @@ class PendingSdpRewrite:
         elif self.is_subsequent_offer and session.would_lose_srtp_keys(self.message, self.sdp):
             self._assign_relay(session.relay_name, session)
         self.send_command(session)
+
+    def _prefer_relay_of_transferred_call(self, session: MediaSession) -> None:
+        """Give the call to a transfer target the relay of the transferred call, if that relay takes new calls.
+
+        The two sessions are chained. On two relays, the audio would depend on both, and on the link between them.
+        """
+        bridge, worker = self.dialog.bridge, self.media_anchor.worker
+        if bridge is None or not bridge.transfer_dialog_key or worker.dialog_tracker is None:
+            return
+        transferred = worker.dialog_tracker.get_dialog(bridge.transfer_dialog_key)
+        if transferred is None or not is_media_anchored(transferred):
+            return
+        wanted = load_media_session(transferred).relay_name
+        selector = self.media_anchor.relay_client.select_relays(b"", session.relay_set)
+        while (relay := selector.next_gateway(worker.wall_ms)) is not None:
+            if relay.name == wanted:
+                self._assign_relay(wanted, session)
+                return
 
     def _select_next_relay(self, session: MediaSession) -> bool:
         """Assign the call to the next media relay; return False if none is left."""

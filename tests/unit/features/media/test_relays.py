@@ -114,6 +114,31 @@ def test_disabled_relay_gets_no_new_calls(tmp_path):
     assert disabled.name in relay_client.relays_by_name, "its existing calls continue"
 
 
+@pytest.mark.parametrize("is_disabled", [False, True])
+@pytest.mark.parametrize("first", [0, 1])
+def test_transfer_target_gets_the_relay_of_the_transferred_call_unless_disabled(tmp_path, first, is_disabled):
+    async def policy(request):
+        call = await request.transfer() if request.method == "REFER" else request
+        if call.method == "REGISTER":
+            call.save()
+        elif call.in_dialog:
+            call.relay()
+        elif call.anchor_media():
+            call.relay(call.lookup())
+
+    proxy = MediaProxy(tmp_path, policy, relay_count=2)
+    relay_client = proxy.world.worker.features[MediaAnchor].relay_client
+    members, own, other = [*relay_client.relays_by_name.values()], proxy.relays[first], proxy.relays[1 - first]
+    relay_client.set_relays({0: members}, {(0, other.name)})
+    call, carol = Call(proxy), proxy.phone("carol", 3)
+    call.relay = own
+    call.set_up()
+    relay_client.set_relays({0: members}, {(0, own.name)} if is_disabled else set())
+    call.transfer(call.bob, (carol, 6000), (call.alice, 4000))
+    assert own.pop_commands()
+    assert bool(other.pop_commands()) == is_disabled
+
+
 def test_relays_share_calls_by_weight(tmp_path):
     proxy = MediaProxy(tmp_path, relay_count=2)
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
