@@ -73,7 +73,9 @@ def print_trace(simulation: Simulation, violations: list[Violation], is_full: bo
 def main() -> int:
     options, machine = parse_arguments(), Machine()
     faults = tuple(FAULTS) if options.faults is None else parse_names(options.faults)
-    name = "nodes" + " --corrupt" * options.corrupt + f" --faults={options.faults}" * (options.faults is not None)
+    name = "nodes --corrupt" if options.corrupt else "nodes"
+    if options.faults is not None:
+        name += f" --faults={options.faults}"
     totals: Counter[str] = Counter()
     gc.freeze()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():

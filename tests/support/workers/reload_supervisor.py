@@ -91,13 +91,13 @@ class World:
         self.scheduler.tick(self.now)
 
     def poll_children(self, *children: Process) -> None:
-        """Let some or all children process the reload, then the supervisor their results."""
+        """Run one reload step in the given children, by default in all, and then in the supervisor."""
         for child in children or self.children:
             child.poll()
         self.tick()
 
     def finish_reload(self, *children: Process) -> None:
-        """Let some or all children vote on the offered revision, and then apply it."""
+        """Run the vote on the offered revision and then its commit, in the given children or in all."""
         for _ in range(2):
             self.poll_children(*children)
 
