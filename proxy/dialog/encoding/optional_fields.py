@@ -96,6 +96,8 @@ SOLICITED_OFFERS_FIELD: Final = _declare(b"solicited")
 # the CSeq and SDP of the ACKs that another worker or node could not derive from a retransmitted 2xx
 OWN_ACKS_FIELD: Final = _declare(b"acks")
 CSEQ_GAPS_FIELD: Final = _declare(b"gaps")  # see cseq_shift.py
+# for each party, the CSeq with which its last BYE arrived, and the raised one with which it was forwarded
+BYE_CSEQS_FIELD: Final = _declare(b"bye_cseqs")
 DEPENDENT_LEGS_FIELD: Final = _declare(b"legs")  # the keys of the calls that end with this one
 
 # Transfers and parking (bridge.py)

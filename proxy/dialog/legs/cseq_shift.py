@@ -15,14 +15,15 @@ seen, but must accept a gap (RFC 3261 §12.2.2). So a node that has taken the ca
 request to each party. The record has the tenure for which the last gap was left, and the CSeq after the first gap.
 
 In a split brain, the peer may have left such gaps unnoticed. So a BYE skips more than the peer can have. That costs
-nothing, because it is the last request of its leg.
+nothing, because it is the last request of its leg. The size of that gap depends on the time and on the peer's state, so
+the record keeps the BYE's CSeq for its retransmissions.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog.encoding.optional_fields import CSEQ_GAPS_FIELD
+from proxy.dialog.encoding.optional_fields import BYE_CSEQS_FIELD, CSEQ_GAPS_FIELD
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.view import Party
 from proxy.limits.bounds import MAX_CSEQ, MAX_CSEQ_TO_GATEWAY
@@ -167,6 +168,17 @@ def skip_peer_cseqs(recipient: Party, bye_cseq: int) -> int:
 def add_bye_gap(recipient: Party, cseq: int) -> int:
     """Return a CSeq that is so far above `cseq` that no peer has reached it."""
     return _add_gaps(recipient, cseq, _GAPS_PER_BYE)
+
+
+def note_raised_bye_cseq(recipient: Party, received_cseq: int, sent_cseq: int) -> bool:
+    """Record the CSeq with which a party's BYE is forwarded after a gap. This is a change."""
+    return recipient.dialog.put_entry(BYE_CSEQS_FIELD, _name_entry(recipient), b"%d %d" % (received_cseq, sent_cseq))
+
+
+def find_raised_bye_cseq(recipient: Party, received_cseq: int) -> int:
+    """Return the CSeq that `note_raised_bye_cseq` has recorded for the BYE with this CSeq; 0 if there is none."""
+    received, _, sent = recipient.dialog.get_entry(BYE_CSEQS_FIELD, _name_entry(recipient)).partition(b" ")
+    return int(sent) if received == b"%d" % received_cseq and sent.isdigit() else 0
 
 
 def _add_gaps(party: Party, cseq: int, count: int) -> int:

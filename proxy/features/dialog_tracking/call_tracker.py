@@ -15,7 +15,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
-from proxy.dialog.encoding.optional_fields import CALLEE_REASON_FIELD, CALLER_REASON_FIELD
+from proxy.dialog.encoding.optional_fields import BYE_CSEQS_FIELD, CALLEE_REASON_FIELD, CALLER_REASON_FIELD
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
@@ -191,9 +191,9 @@ class CallTracker(DialogObserver):
         if (
             method == "BYE"
             and self.dialog_tracker.store.rules.replicated
-            and self.failover.peers_may_have_unreplicated_calls()
+            and (self.failover.peers_may_have_unreplicated_calls() or dialog.get_optional_field(BYE_CSEQS_FIELD))
         ):
-            raise_bye_cseq(forwarding_state, dialog)
+            raise_bye_cseq(forwarding_state, dialog, self.failover.has_just_replaced_worker_of(dialog))
         return 0
 
     def _on_bridged_request(self, forwarding_state: ForwardingState, dialog: Dialog) -> int:

@@ -83,6 +83,11 @@ class Node(PolicyKit):
             self.takeover.resume_orphaned_calls()
         return self.advance(0)
 
+    def repeat_follow_up(self, answer: Sent, method: str) -> list[Sent]:
+        """Retransmit the request of the last call of `follow_up`, which must have had the same arguments."""
+        self._request_serial -= 1
+        return self.follow_up(answer, method)
+
     def set_active(self, *states: bool) -> list[Sent]:
         """Move the virtual IP once per state before the worker notices; return what it sends."""
         for active in states:

@@ -11,6 +11,7 @@ from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import FailoverObserver
 from proxy.core.request import ServerRequest
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -106,6 +107,14 @@ class FailoverHooks(FailoverObserver):
     def peers_may_have_unreplicated_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
         return self.dialog_tracker.store.may_lack_peer_changes()
+
+    def has_just_replaced_worker_of(self, dialog: Dialog) -> bool:
+        """Return True while a party may be retransmitting a request that this worker's predecessor has forwarded."""
+        if self.call_setup_takeover is None:
+            return False
+        started_ms = self.call_setup_takeover.worker_started_ms
+        timeout_ms = 1_000 * self.worker.transaction_layer.transaction_timeout_s
+        return dialog.created_ms < started_ms and self.worker.wall_ms < started_ms + timeout_ms
 
     def take_over_orphaned_call_setup(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
         """Take over the unanswered call that a message belongs to from another worker or node.

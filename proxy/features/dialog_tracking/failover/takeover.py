@@ -129,6 +129,7 @@ class CallSetupFailover:
         self.call_tracker = proxy_core.worker.features[CallTracker]
         self.dialog_store = self.call_tracker.dialog_tracker.store
         self.own_node_and_pid = (self.dialog_store.rules.node_id, pid)
+        self.worker_started_ms = self.worker.wall_ms
         self.is_call_id_hash_of_this_worker = is_call_id_hash_of_this_worker
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         self.invite_replays_by_dialog_key: dict[bytes, InviteRecoveryAfterTakeover] = {}  # replays in progress

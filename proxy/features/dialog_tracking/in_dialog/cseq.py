@@ -20,7 +20,9 @@ from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.legs.cseq_shift import (
     cseq_before_forwarding,
+    find_raised_bye_cseq,
     is_after_gap,
+    note_raised_bye_cseq,
     set_initial_cseq_shift,
     skip_peer_cseqs,
     translate_cseq_for_forwarding,
@@ -76,23 +78,37 @@ def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dia
             store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
 
 
-def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
+def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog, may_be_retransmission: bool) -> None:
     """Increase a forwarded BYE's CSeq beyond those of the requests that an unreachable peer may have sent.
 
-    A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2). After a takeover the BYE may be a
-    retransmission of one that the peer has forwarded, so it keeps its CSeq until it is rejected.
+    A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2). A retransmission must get the CSeq of
+    the first copy, because the recipient would take another one for a new BYE, and respond 481.
+    `may_be_retransmission` is True if this worker has just replaced one that may have forwarded the BYE.
+    """
+    received_cseq = forwarding_state.message.cseq
+    raised = find_raised_bye_cseq(dialog.recipient(), received_cseq)
+    if not raised and _needs_bye_gap(dialog, may_be_retransmission):
+        cseq = outgoing_cseq(forwarding_state) if forwarding_state.original_cseq else received_cseq
+        after_gap = skip_peer_cseqs(dialog.recipient(), cseq)
+        if after_gap > cseq:
+            raised = after_gap
+            dialog.recipient().update(note_raised_bye_cseq, received_cseq, raised)
+    if raised:
+        increase_cseq(forwarding_state, raised - received_cseq)
+        _use_separate_via_branch(forwarding_state, raised)  # a peer may forward a retransmission without the gap
+
+
+def _needs_bye_gap(dialog: Dialog, may_be_retransmission: bool) -> bool:
+    """Return True if a BYE must skip CSeq numbers at once, and False if it keeps its CSeq until it is rejected.
+
+    It keeps its CSeq if the peer or a previous worker may have forwarded it without a gap before the outage.
     """
     store = dialog.store
+    if dialog.cas_token == NOT_YET_REPLICATED_SENTINEL or store.is_split_brain():
+        return True
     activated_ms = version_timestamp_ms(dialog.sharing_tag_epoch())
     has_taken_over = DialogReplicationTimestamps(store.table).may_be_in_outage(activated_ms)
-    is_unknown = dialog.cas_token == NOT_YET_REPLICATED_SENTINEL
-    if not (is_unknown or store.is_split_brain() or (store.has_lost_peer() and not has_taken_over)):
-        return
-    cseq = outgoing_cseq(forwarding_state) if forwarding_state.original_cseq else forwarding_state.message.cseq
-    raised = skip_peer_cseqs(dialog.recipient(), cseq)
-    if raised > cseq:
-        increase_cseq(forwarding_state, raised - forwarding_state.message.cseq)
-        _use_separate_via_branch(forwarding_state, raised)  # a peer may forward a retransmission without the gap
+    return store.has_lost_peer() and not (has_taken_over or may_be_retransmission)
 
 
 def store_cseq_offset_of_initial_invite(dialog: Dialog, tag: bytes, received_cseq: int, sent_cseq: int) -> None:

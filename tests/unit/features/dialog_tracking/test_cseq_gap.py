@@ -21,6 +21,14 @@ def connect(node: Node) -> Sent:
     return answer
 
 
+def connect_and_sync(node: Node) -> Sent:
+    """Connect a call that the peer knows too."""
+    answer = connect(node)
+    sync_times = DialogReplicationTimestamps(node.takeover.dialog_store.table)
+    sync_times.on_dialogs_synced_with_peers(node.world.worker.wall_ms, 0, 0)
+    return answer
+
+
 def take_over(node: Node) -> None:
     node.cluster.set_sharing_tag_state(b"vip", node.world.worker.wall_ms << NODE_ID_BITS_IN_TAG_EPOCH, True)
 
@@ -104,3 +112,36 @@ def test_rejected_bye_is_sent_once_more_although_the_peer_has_ended_the_call(nod
     (repeated,) = requests(node.answer(bye, 500), "BYE")
     assert repeated.message.cseq - bye.message.cseq == 10 * 1_020
     assert not requests(node.answer(repeated, 500), "BYE")
+
+
+@pytest.mark.parametrize("first_state", [PEERS_IN_SYNC, PEERS_RESYNC_PENDING])
+@pytest.mark.parametrize("later_state", [PEERS_IN_SYNC, PEERS_RESYNC_PENDING])
+@pytest.mark.parametrize("is_shifted", [False, True], ids=["as received", "after a ping"])
+def test_bye_is_retransmitted_unchanged_after_a_worker_crash(
+    node: Node, is_shifted: bool, first_state: int, later_state: int
+) -> None:
+    """With another CSeq or Via branch, the callee would see a second BYE, and respond 481."""
+    answer = connect_and_sync(node)
+    if is_shifted:
+        ping(node)
+    set_peer_state(node.cluster, first_state)
+    (first,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    assert (first.message.cseq > 10_000) == (first_state == PEERS_RESYNC_PENDING)
+    node.crash()
+    set_peer_state(node.cluster, later_state)
+    node.advance(3)
+    (second,) = requests(node.repeat_follow_up(answer, "BYE"), "BYE")
+    assert second.data == first.data
+    (response,) = responses(node.answer(second, 200))
+    assert response.message.status == 200
+    assert response.message.cseq < 10
+
+
+@pytest.mark.parametrize(("worker_age_s", "has_gap"), [(31, False), (33, True)])
+def test_new_worker_leaves_a_bye_gap_once_retransmissions_have_ended(node: Node, worker_age_s: int, has_gap) -> None:
+    answer = connect_and_sync(node)
+    node.crash()
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
+    node.advance(worker_age_s)
+    (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    assert (bye.message.cseq > 10_000) == has_gap
