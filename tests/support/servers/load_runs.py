@@ -47,5 +47,5 @@ def run(script: str, *options: object) -> dict[str, Any]:
     status, output = run_unchecked(script, *options)
     assert "{" in output, f"{script}: {output}"
     report: dict[str, Any] = parse_last_json_line(output)
-    assert status == 0, json.dumps(report, indent=1)
+    assert status == 0, json.dumps(report)  # on one line, so that a shortened log keeps the cause
     return report
