@@ -26,12 +26,14 @@ def expect_failure(seed, known):
 
 
 @pytest.mark.parametrize(
-    ("seed", "known"), [expect_failure(seed, known) for known in KNOWN_FAILURES for seed in known.seeds]
+    ("seed", "known"),
+    [expect_failure(seed, known) for known in KNOWN_FAILURES for seed in known.violation_count_by_seed],
 )
 def test_listed_seed(fork_server, seed, known):
     package, *options = known.simulation.split()
     fork_server.preload_module(module := f"tests.simulation.{package}.__main__")
-    result = fork_server.run(["-c", f"from {module} import main\nraise SystemExit(main())", str(seed), *options])
+    program = f"from {module} import main\nraise SystemExit(main())"
+    result = fork_server.run(["-c", program, str(seed), "--expect-known", *options])
+    assert result.returncode == 0, result.stdout + result.stderr
     if known.violation in result.stdout:
         raise KnownViolation(result.stdout)
-    assert result.returncode == 0, result.stdout + result.stderr

@@ -8,100 +8,100 @@ from typing import NamedTuple
 class KnownFailure(NamedTuple):
     """Seeds that fail for one cause."""
 
-    seeds: tuple[int, ...]
+    violation_count_by_seed: dict[int, int]
     simulation: str  # its package in tests.simulation, and its options
-    violation: str  # a part of the ledger's message
+    violation: str  # a part of one of the ledger's messages
     cause: str
 
 
 KNOWN_FAILURES = (
     KnownFailure(
-        (311064, 361739),
+        {311064: 2, 361739: 1},
         "nodes --faults=links",
         "no node serves",
         "under packet loss, keepalived takes the address from the standby before that has the lease",
     ),
     KnownFailure(
-        (361887,),
+        {361887: 9},
         "nodes --faults=links",
         "left open",
         "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
     ),
     KnownFailure(
-        (159360879120,),
+        {159360879120: 3},
         "nodes --corrupt --faults=links",
         "left open",
         "the new holder changes a call that its peer has just ended, and the merge drops the peer's pending BYE",
     ),
     KnownFailure(
-        (361302,),
+        {361302: 1},
         "nodes --faults=links",
         "no node serves",
         "under packet loss, the standby gets the address 2.5 s after the holder has lost it",
     ),
     KnownFailure(
-        (350244, 351723),
+        {350244: 1, 351723: 1},
         "nodes",
         "ring timeout wrong",
         "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
     ),
     KnownFailure(
-        (360727,),
+        {360727: 1},
         "nodes --faults=links",
         "the standby has taken over",
         "the switch returns during a trial of each node, and the standby's gets the first response",
     ),
     KnownFailure(
-        (340232, 360542, 361324),
+        {340232: 1, 360542: 1, 361324: 1},
         "nodes --faults=links",
         "silent",
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
     ),
     KnownFailure(
-        (361394,),
+        {361394: 1},
         "nodes --faults=links",
         "starts another session",
         "a node repeats its peer's unreplicated INVITE with its own relay's address in the o= line",
     ),
     KnownFailure(
-        (321691,),
+        {321691: 1},
         "nodes",
         "answered by box",
         "an anycast node whose clusterer has just restarted does not wait for a binding that its peer has accepted",
     ),
     KnownFailure(
-        (159360879121,),
+        {159360879121: 1},
         "nodes --corrupt",
         "the caller got 200 instead of 487",
         "as in seed 321691, voicemail answers instead of a phone that has just registered",
     ),
     KnownFailure(
-        (159360879191,),
+        {159360879191: 1},
         "nodes --corrupt",
         "the ledger accepts a CDR that is free",
         "the CDR is right, but the ledger lets an unreplicated answer have the time of a retransmission before the BYE",
     ),
     KnownFailure(
-        (350712,),
+        {350712: 2},
         "nodes",
         "never connected to the target",
         "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
     ),
     KnownFailure(
-        (350686,),
+        {350686: 1},
         "nodes",
         "CDRs conflict",
         "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
     ),
     KnownFailure(
-        (35535281971,),
+        {35535281971: 1},
         "billing",
         "its CDR says 59.88",
         "a phone's ACK has a wrong tag, so the call is not pinged, and is billed beyond the restart of its carrier",
     ),
     *(
         KnownFailure(
-            (159360879304,),
+            {159360879304: 2},
             simulation,
             "lasts 0.0 to 0.0 s",
             "a carrier's BYE overtakes its first response with a To tag, so it belongs to no dialog",
@@ -111,7 +111,11 @@ KNOWN_FAILURES = (
 )
 
 
-def is_known_failure(seed: int, simulation: str, messages: str) -> bool:
-    """Return True if the seed is listed for this simulation, and the ledger's messages have its listed violation."""
-    listed = (known for known in KNOWN_FAILURES if seed in known.seeds and simulation == known.simulation)
-    return any(known.violation in messages for known in listed)
+def is_known_failure(seed: int, simulation: str, violations: list[str]) -> bool:
+    """Return True if the seed is listed for this simulation, with one of these violations and with their number."""
+    return any(
+        known.simulation == simulation
+        and known.violation_count_by_seed.get(seed) == len(violations)
+        and any(known.violation in violation for violation in violations)
+        for known in KNOWN_FAILURES
+    )

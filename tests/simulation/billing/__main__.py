@@ -73,7 +73,7 @@ def run_seeds(options: argparse.Namespace) -> int:
             if violations := run.run():
                 print(f"{tuple(run.scenario)}: {'; '.join(violations)}", flush=True)
                 failed += 1
-                known += is_known_failure(seed, name, "\n".join(violations))
+                known += is_known_failure(seed, name, violations)
     print(f"{failed} of {len(seeds)} seeds failed, {known} of them as listed")
     return 1 if failed > (known if options.expect_known else 0) else 0
 

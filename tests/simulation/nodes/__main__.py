@@ -99,7 +99,7 @@ def main() -> int:
             totals.update(
                 seeds=1,
                 failed_seeds=int(bool(violations)),
-                known_failures=int(is_known_failure(seed, name, "\n".join(map(str, violations)))),
+                known_failures=int(is_known_failure(seed, name, [*map(str, violations)])),
                 calls=len(simulation.calls),
                 excused_calls=result.excused_call_count,
                 superseded_cdrs=superseded,

@@ -79,21 +79,35 @@ def test_seed_that_has_failed(simulate, arguments):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def simulate_without_cdrs(simulate, listed, *options):
+    """Run a seed in which no CDR is written. `listed` has the arguments of each known failure."""
+    before = f"""import tests.support.known_failures as known, workers.timekeeper.dialogs
+known.KNOWN_FAILURES = [known.KnownFailure(*each, '') for each in {listed}]
+workers.timekeeper.dialogs.CdrFile.append = lambda *_: True"""
+    return simulate("0", "--short", "--faults=kill", "--layout=vip", *options, before=before)
+
+
+@pytest.fixture(scope="module")
+def missing_cdr_count(simulate):
+    return len(simulate_without_cdrs(simulate, []).stdout.splitlines()) - 1
+
+
 @pytest.mark.parametrize(
-    ("listed", "option", "status"),
+    ("seed", "unlisted_count", "faults", "violation", "option", "status"),
     [
-        ("(0,), 'nodes --faults=kill', 'CDR missing'", "--expect-known", 0),
-        ("(0,), 'nodes --faults=kill', 'CDR missing'", "--verbose", 1),
-        ("(1,), 'nodes --faults=kill', 'CDR missing'", "--expect-known", 1),
-        ("(0,), 'nodes --faults=links', 'CDR missing'", "--expect-known", 1),
-        ("(0,), 'nodes --faults=kill', 'no node serves'", "--expect-known", 1),
+        (0, 0, "kill", "CDR missing", "--expect-known", 0),
+        (0, 0, "kill", "CDR missing", "--verbose", 1),
+        (1, 0, "kill", "CDR missing", "--expect-known", 1),
+        (0, 1, "kill", "CDR missing", "--expect-known", 1),
+        (0, 0, "links", "CDR missing", "--expect-known", 1),
+        (0, 0, "kill", "no node serves", "--expect-known", 1),
     ],
 )
-def test_only_a_listed_failure_is_expected_and_it_is_still_reported(simulate, listed, option, status):
-    before = f"""import tests.support.known_failures as known, workers.timekeeper.dialogs
-known.KNOWN_FAILURES = [known.KnownFailure({listed}, '')]
-workers.timekeeper.dialogs.CdrFile.append = lambda *_: True"""
-    result = simulate("0", "--short", "--faults=kill", "--layout=vip", option, before=before)
+def test_only_a_listed_failure_is_expected_and_it_is_still_reported(
+    simulate, missing_cdr_count, seed, unlisted_count, faults, violation, option, status
+):
+    listed = ({seed: missing_cdr_count - unlisted_count}, f"nodes --faults={faults}", violation)
+    result = simulate_without_cdrs(simulate, [listed], option)
     assert result.returncode == status, result.stdout + result.stderr
     assert ": CDR missing" in result.stdout
     assert json.loads(result.stdout.splitlines()[-1])["failed_seeds"] == 1
