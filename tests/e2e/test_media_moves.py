@@ -96,10 +96,13 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
         )
 
 
+RTPENGINES_WITHOUT_SECURITY_UPDATE = ("10.5.3.5-1", "12.5.1.31-1")  # as released with Debian 12 and 13
+
+
 def test_party_of_a_lost_session_does_not_take_over_the_call_that_has_its_port(tmp_path, request):
     version = subprocess.run(["rtpengine", "--version"], capture_output=True, text=True, check=False)
-    if "Version: 12.5." in version.stdout + version.stderr:
-        request.applymarker(pytest.mark.xfail(reason="rtpengine 12.5 remembers only the last sender", strict=True))
+    if (version.stdout + version.stderr).split()[-1] in RTPENGINES_WITHOUT_SECURITY_UPDATE:
+        request.applymarker(pytest.mark.xfail(reason="this rtpengine lacks the fix of CVE-2025-53399", strict=True))
     (tmp_path / "policy.py").write_text(POLICY.replace('codecs=("PCMA",)', ""))
     with ExitStack() as stack:
         relay = stack.enter_context(Rtpengine(tmp_path))
