@@ -87,8 +87,12 @@ class AnchoringPair(ActiveStandbyPair):
         time.sleep(1.5)
 
     def cut_power(self) -> None:
-        """Switch the active node off for good."""
+        """Switch the active node off, and leave it off."""
         self._power_off(self.active_node, self.standby_node)
+
+    def boot_standby(self) -> None:
+        """Start the standby, which is switched off."""
+        self._boot(self.standby_node)
 
     def move_calls(self) -> None:
         """Empty the active node's relay by command."""

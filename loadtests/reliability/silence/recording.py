@@ -237,9 +237,14 @@ class _Trial:
         def read_summaries() -> dict[str, Cdr]:
             return {cdr["call_id"]: cdr["siprec"] for cdr in audit.read_cdrs(files) if "siprec" in cdr}
 
-        self._expect(
-            "no CDR", lambda: [x for known in [read_summaries()] for x in self._conversations if x.call_id not in known]
-        )
+        def expect_cdrs(calls: list[Conversation]) -> None:
+            self._expect("no CDR", lambda: [x for known in [read_summaries()] for x in calls if x.call_id not in known])
+
+        expect_cdrs([each for each in self._conversations if each.event != "fork"])
+        # The CDR of a call that rang at several callees waits for the peer (docs/billing.md).
+        if forks := [each for each in self._conversations if each.event == "fork"]:
+            self._parties.run_during(self._pair.boot_standby)
+            expect_cdrs(forks)
         groups = self._group_sessions()
         self._fail("a session was not ended", [x for x in groups if not all(each.has_ended for each in groups[x])])
         self._fail("a track has another party's tone", [x for x in groups if _has_foreign_tone(x, groups[x])])
