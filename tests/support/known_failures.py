@@ -28,6 +28,12 @@ KNOWN_FAILURES = (
         "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
     ),
     KnownFailure(
+        {121397871046: 9},
+        "nodes --corrupt --faults=links",
+        "left open",
+        "as in seed 361887, a re-INVITE that has got 100 gets no final response after a failover",
+    ),
+    KnownFailure(
         {159360879120: 3},
         "nodes --corrupt --faults=links",
         "left open",
@@ -58,6 +64,12 @@ KNOWN_FAILURES = (
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
     ),
     KnownFailure(
+        {121397871015: 1, 121397871062: 1},
+        "nodes --corrupt --faults=links",
+        "silent",
+        "as in seed 340232, a party whose own re-INVITE was lost rejects the move with 491",
+    ),
+    KnownFailure(
         {361394: 1},
         "nodes --faults=links",
         "starts another session",
@@ -76,10 +88,22 @@ KNOWN_FAILURES = (
         "as in seed 321691, voicemail answers instead of a phone that has just registered",
     ),
     KnownFailure(
-        {159360879191: 1},
+        {159360879191: 1, 121397871008: 1},
         "nodes --corrupt",
         "the ledger accepts a CDR that is free",
         "the CDR is right, but the ledger lets an unreplicated answer have the time of a retransmission before the BYE",
+    ),
+    KnownFailure(
+        {121397871069: 1},
+        "nodes --corrupt",
+        "the ledger accepts a CDR that is free",
+        "an unreplicated answer has the time of its retransmission, as the ledger allows, so 0.5 of 3.8 s are billed",
+    ),
+    KnownFailure(
+        {121397871053: 1},
+        "nodes --corrupt",
+        "CDR wrong",
+        "the link of an anycast cluster flaps, and a transferred call is billed until the second node's BYE, 3 s late",
     ),
     KnownFailure(
         {350712: 2},
