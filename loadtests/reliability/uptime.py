@@ -11,6 +11,9 @@ The report has each role's private memory in MiB and its descriptors: after the 
 the time and at the end. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill
 during the first 18,000 calls. A shorter run therefore looks like a leak.
 
+Use an otherwise idle machine. If the simulated phones stall just as a call's audio begins, that counts as silence. The
+trace of a failed call shows such stalls.
+
 Exit status: 1 if a check fails, or if a process of node 1 was replaced, has grown by 4 MiB in the last quarter, or
 ends with more descriptors than it ever had in the first half.
 """

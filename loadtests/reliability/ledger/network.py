@@ -9,10 +9,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from heapq import merge
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from loadtests.reliability.ledger.agent import UserAgent, describe_message
-from loadtests.reliability.ledger.audio import AudioStreams
+from loadtests.reliability.ledger.audio import AudioStreams, Period
 from loadtests.reliability.ledger.links import DatagramLink, StreamLink
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import Call, SimulatedTraffic
@@ -21,6 +23,7 @@ from loadtests.reliability.ledger.violations import Violation
 _PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
 _MAX_PRINTED_CALL_TRACES: Final = 20
 _MIN_POLL_INTERVAL_S: Final = 0.005  # RTP packets leave in batches
+_MIN_STALL_S: Final = 0.2  # two packet intervals
 Result = TypeVar("Result")
 
 
@@ -42,6 +45,7 @@ class UserAgentEventLoop:
         self.traffic = traffic_class(self.scheduler, self._send, seed)
         # by call: the time and a summary of each message
         self.message_log_by_call: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
+        self._stalls: list[Period] = []  # in which this process did not run, so that no party sent anything
         for agent in self.traffic.agents.values():
             self._open_link(agent)
         self.traffic.on_new_agent = self._open_link
@@ -59,6 +63,8 @@ class UserAgentEventLoop:
                 for key, _ in ready:
                     self.scheduler.now = time.monotonic()
                     key.data()
+                if (finished_at := time.monotonic()) > now + max(wait_s, 0.0) + _MIN_STALL_S:
+                    self._stalls.append((now, finished_at))
 
     def run_during(self, blocking_function: Callable[[], Result]) -> Result:
         """Call a function in a thread, and exchange messages until it returns."""
@@ -68,10 +74,16 @@ class UserAgentEventLoop:
         return future.result()
 
     def print_traces(self, violations: list[Violation]) -> None:
-        """Print the first violations with the messages of their calls."""
+        """Print the first violations with the messages of their calls, and any stalls of the parties meanwhile."""
         for violation in violations[:_MAX_PRINTED_CALL_TRACES]:
             call = violation.call and (violation.call.call_before_transfer or violation.call)
-            lines = (f"  {timestamp:.3f} {text}" for timestamp, text in self.message_log_by_call[call])
+            messages = self.message_log_by_call[call]
+            stalls = [
+                (start, f"all parties stall for {end - start:.2f} s")
+                for start, end in self._stalls
+                if messages and end > messages[0][0] and start < messages[-1][0]
+            ]
+            lines = (f"  {timestamp:.3f} {text}" for timestamp, text in merge(messages, stalls, key=itemgetter(0)))
             print(violation, *lines, sep="\n", file=sys.stderr)
 
     def close(self) -> None:
