@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import json
 import os
 import random
@@ -321,6 +322,7 @@ def _is_audit_clean(accounting: dict[str, Any]) -> bool:
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
+    gc.disable()  # a full collection would count towards the recovery times
     server, peer = _make_servers(args, directory)
     started_at = time.monotonic()
     with ExitStack() as stack:

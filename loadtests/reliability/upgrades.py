@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import os
 import random
 import signal
@@ -229,6 +230,7 @@ class _UpgradeTestRun:
 
 def run_live_upgrade_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
+    gc.disable()  # a full collection would stop the pings for longer than the gap that they measure
     server = UpgradableServer(directory)
     if args.first:
         server.installed_versions.install_from("1", args.first)
