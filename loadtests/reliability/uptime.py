@@ -40,6 +40,7 @@ from loadtests.reliability.ledger.setup import replace_patterns
 from loadtests.reliability.ledger.traffic import PHONES_IP
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import MEGABYTE, ResourceSample, take_sample
+from workers.system.priority import PRIORITY_BOOST_NICE_STEPS
 
 _DEFAULT_FAULTS: Final = (
     "kill,relay-crash,workers,split,restart,pause,reload,relay-cut,drain,isolate,spool,relay-restart"
@@ -48,6 +49,9 @@ _FAULTS_THAT_REPLACE_PROCESSES: Final = ("kill", "workers", "restart", "reload",
 _FAULT_S: Final = 8.0
 _LONGEST_ROUND_S: Final = 60  # a fault with its moves, which a shorter interval does not cut short
 _MAX_GROWTH_MB: Final = 4
+# A server raises its priority while it starts. Node 2 would then take the cores from node 1 and from the phones for a
+# second, which it could not do on a machine of its own.
+_RESTARTED_NODE_NICENESS: Final = PRIORITY_BOOST_NICE_STEPS + 5
 _STATISTICS: Final = ("sipherd:restarts", "sipherd:reloads", "sipherd:stir_signed")
 # The saved exception ties the handler's frame, which lives as long as the call rings, into a cycle.
 _HANDLER_LINES: Final = """\
@@ -80,6 +84,7 @@ class _ExtendedPair(ActiveStandbyPair):
 
     def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool, relays: str) -> None:
         super().__init__(network, directory, uses_keepalived, relays)
+        self.nodes[1].niceness = _RESTARTED_NODE_NICENESS
         self._cleanup = ExitStack()
         with network.enter_namespace(PHONES_NAMESPACE):  # the phones' SIP ports count up through the usual range
             Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("1024 9999")

@@ -37,6 +37,7 @@ class HighAvailabilityNode(Sipherd):
         directory.mkdir()
         super().__init__(directory, port=5060)
         self.network, self.node_number = network, node_number
+        self.niceness = 0  # added to the server's nice value at each start
         self.cluster_public_key = generate_key_pair(directory / "cluster.key")
         self.cdr_file = directory / setup.CDR_FILE
         self.database_url = f"sqlite:///{self.runtime_dir}/sipherd.db"
@@ -68,7 +69,8 @@ class HighAvailabilityNode(Sipherd):
         create_tables(self.database_url)
 
     def server_command_line(self) -> list[str]:
-        return self.network.command_in_namespace(self.node_number, super().server_command_line())
+        command = ["nice", "-n", str(self.niceness), *super().server_command_line()]
+        return self.network.command_in_namespace(self.node_number, command)
 
     def wait_until_healthy(self, timeout_s: float = _NODE_STATE_CHANGE_TIMEOUT_S) -> None:
         """Wait until the node's health check reports that it handles requests and is synchronised."""
