@@ -21,7 +21,6 @@ ends with more descriptors than it ever had in the first half.
 from __future__ import annotations
 
 import argparse
-import gc
 import os
 import signal
 import sys
@@ -162,7 +161,6 @@ def _summarize(series: list[ResourceSample]) -> LoadTestJsonReport:
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     samples: list[list[ResourceSample]] = [[], []]
-    gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
     args.keepalived, args.witness, args.first = True, True, None
     age = partial(_age, args=args, samples=samples)
     longest_s = 60 * args.minutes * max(1, _LONGEST_ROUND_S / args.interval)

@@ -27,6 +27,7 @@ Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 from __future__ import annotations
 
 import argparse
+import gc
 import random
 import sys
 import time
@@ -98,6 +99,7 @@ def run_calls(
     pair_class: type[ActiveStandbyPair] = ActiveStandbyPair,
 ) -> tuple[LoadTestJsonReport, bool]:
     """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether it passed."""
+    gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
     with (
         NamespaceNetwork() as network,
         closing(pair_class(network, directory, args.keepalived, args.relays)) as pair,
