@@ -100,7 +100,6 @@ FAULTS = {
     "exit": ({"exception"}, False),
     "crash": ({"crash"}, True),
     "block": ({"timeout"}, True),
-    "leak": (set(), True),
     "exhaust": ({"exception"}, True),
     "files": ({"exception"}, True),
 }
@@ -165,17 +164,22 @@ def test_fault_fails_only_its_callers(make_server):
     def wait_for_process(task: str, other_than: str) -> str:
         return wait_for(lambda: (pid := ask(server, f"{task}.none")).isdigit() and pid != other_than and pid)
 
+    def leak_until_replaced(task: str) -> None:
+        """Leak in steps, because touching 30 MB of new memory at once can outlast the task's timeout."""
+        pid = wait_for_process(task, "")
+        results = [ask(server, f"{task}.leak") for _ in range(6)]
+        assert results[0] == pid
+        assert all(map(str.isdigit, results)), results
+        wait_for_process(task, pid)
+        wait_for(lambda: not is_alive(int(pid)))
+
     def provoke(task: str, faults: dict[str, tuple[set[str], bool]]) -> None:
         for fault, (reasons, is_replaced) in faults.items():
             pid = wait_for_process(task, "")
-            if fault == "leak":  # in steps, because touching 30 MB of new memory can outlast the task's timeout
-                results = [ask(server, f"{task}.leak") for _ in range(6)]
-                assert results[0] == pid
-                assert all(map(str.isdigit, results)), results
-            else:
-                assert ask(server, f"{task}.{fault}") in reasons, fault
+            assert ask(server, f"{task}.{fault}") in reasons, fault
             assert (wait_for_process(task, pid if is_replaced else "") != pid) == is_replaced, fault
             wait_for(lambda pid=pid, is_replaced=is_replaced: is_alive(int(pid)) != is_replaced)
+        leak_until_replaced(task)
 
     workers = server.workers()
     with undisturbed_calls(server, 1), ThreadPoolExecutor() as pool:
