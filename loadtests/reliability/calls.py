@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import random
 import signal
@@ -29,6 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters, wait_for_event
@@ -229,8 +229,7 @@ class _CallTerminationLoadTest:
 
 def read_cdrs(directory: Path) -> list[dict[str, Any]]:
     """Return the parsed lines of the CDR file."""
-    path = directory / "cdr.jsonl"
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+    return read_cdr_file(directory / "cdr.jsonl")
 
 
 def _audit_dialogs_and_cdrs(run: _CallTerminationLoadTest, directory: Path, timeout_s: float = 60.0) -> dict[str, Any]:

@@ -13,13 +13,13 @@ Exit status: 1 if a call is lost or stays silent.
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 from loadtests.machine.ports import unique_loopback_address
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.phone import Phone, hang_up
@@ -101,11 +101,6 @@ def _enable_only(server: UpgradableServer, relays: list[Rtpengine], chosen: Rtpe
     wait_until(lambda: False, 1.5, 0.5)  # the workers apply that once a second
 
 
-def _read_cdrs(directory: Path) -> list[LoadTestJsonReport]:
-    path = directory / "cdr"
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
-
-
 def run_moves_across_upgrade(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Run the test, and return the report and whether it passed."""
     (directory / "policy.py").write_text(_POLICY)
@@ -142,8 +137,8 @@ def run_moves_across_upgrade(args: argparse.Namespace, directory: Path) -> tuple
         wait_until(lambda: poll_calls() and done in server.ctl("rtpengine_calls"), _TIMEOUT_S, 0.02)
         wait_until(lambda: not poll_calls(), 3.0, 0.02)  # for the audio checks
         silent = [call.name for call in calls if not call.finish(spare)]
-        wait_until(lambda: len(_read_cdrs(directory)) >= len(calls), _TIMEOUT_S, 0.2)
-        moved_count = sum(bool(cdr["media"].get("moves")) for cdr in _read_cdrs(directory))
+        wait_until(lambda: len(read_cdr_file(directory / "cdr")) >= len(calls), _TIMEOUT_S, 0.2)
+        moved_count = sum(bool(cdr["media"].get("moves")) for cdr in read_cdr_file(directory / "cdr"))
         tracebacks = server.count_tracebacks()
     report = {"calls": len(calls), "moving_after_upgrade": moving_count, "upgraded": is_upgraded, "silent": silent}
     report |= {"cdrs_with_move": moved_count, "tracebacks": tracebacks}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.phones.phone import Phone, establish_call
 from loadtests.phones.wire import ReceivedSipMessage
 from tests.process.cluster_harness import Pair, start_both, statistic
@@ -109,12 +109,7 @@ def activate(server: Server, other: Server) -> None:
 
 def cdr_dialog_ids(directory: Path) -> dict[int, list[str]]:
     """Return the dialog IDs in each node's CDR file."""
-    ids_by_node = {}
-    for node in (1, 2):
-        file = directory / f"{node}.cdr"
-        written = file.read_text().splitlines() if file.exists() else []
-        ids_by_node[node] = [json.loads(line)["did"] for line in written]
-    return ids_by_node
+    return {node: [cdr["did"] for cdr in read_cdr_file(directory / f"{node}.cdr")] for node in (1, 2)}
 
 
 def test_pings_byes_and_cdrs_follow_the_active_tag(two, parties, tmp_path):

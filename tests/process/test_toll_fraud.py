@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import select
 import socket
 import time
@@ -12,6 +11,7 @@ from typing import Any
 import pytest
 
 from loadtests.machine.ports import find_free_port
+from loadtests.nodes.cdr_file import read_cdr_file
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 from tests.support.servers.process_harness import START_TIMEOUT_S, wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
@@ -62,8 +62,7 @@ class Provider:
 
     def billed(self) -> dict[str, str]:
         """Return the billed account of each ended, answered carrier call, by number."""
-        file = self.machine.directory / "calls.jsonl"
-        cdrs = map(json.loads, file.read_text().splitlines() if file.exists() else [])
+        cdrs = read_cdr_file(self.machine.directory / "calls.jsonl")
         return {cdr["number"]: cdr["billed_to"] for cdr in cdrs if SOUTH in cdr["destination"]}
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterator
 from typing import Any
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import wait_until
 from loadtests.reliability.browsers.office import SERVER, TIMEOUT_S, Office
 from loadtests.reliability.ledger.setup import read_code_blocks, replace_patterns
@@ -63,5 +63,4 @@ class Provider(Office):
             yield f"{count} ended calls still count towards a limit"
 
     def _read_cdrs(self) -> dict[str, Any]:
-        lines = (self.server.runtime_dir / "cdr.jsonl").read_text().split("\n")[:-1]
-        return {cdr["call_id"]: cdr for cdr in map(json.loads, lines)}
+        return {cdr["call_id"]: cdr for cdr in read_cdr_file(self.server.runtime_dir / "cdr.jsonl")}

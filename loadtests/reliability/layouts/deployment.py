@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 from abc import ABC, abstractmethod
 from collections import defaultdict
@@ -12,6 +11,7 @@ from itertools import count, repeat
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.node_relay import NodeRelay
 from loadtests.reliability.layouts.definitions import Layout
 from loadtests.reliability.layouts.parties import Party
@@ -118,9 +118,7 @@ class Deployment(ABC):
 
     def read_cdrs(self) -> list[Cdr]:
         """Return the CDRs of all nodes, including duplicates."""
-        return [
-            json.loads(x) for path in self.directory.glob(f"*/{setup.CDR_FILE}") for x in path.read_text().splitlines()
-        ]
+        return [cdr for path in self.directory.glob(f"*/{setup.CDR_FILE}") for cdr in read_cdr_file(path)]
 
     async def compare_nodes(self) -> str:
         """Return how the nodes of a site disagree about their calls, or ""; only real processes are compared."""

@@ -15,7 +15,6 @@ another relay gets a re-INVITE; or if the delay is not usual 3 s after a node's 
 from __future__ import annotations
 
 import argparse
-import json
 import signal
 import sys
 import time
@@ -25,6 +24,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed.ordinary_day.measurement import MAX_CDR_DELAY_S
@@ -68,8 +68,7 @@ def _inject(provider: PairProvider, fault: str) -> tuple[Sipherd, int]:
 def _count_cdrs(provider: PairProvider) -> Counter[str]:
     """Return the number of CDRs of each call on both nodes."""
     paths = [server.directory / "cdr.jsonl" for server in (provider.server, provider.standby)]
-    lines = [line for path in paths if path.exists() for line in path.read_text().split("\n")[:-1]]
-    return Counter(json.loads(line)["call_id"] for line in lines)
+    return Counter(cdr["call_id"] for path in paths for cdr in read_cdr_file(path))
 
 
 def _is_slow(p99_ms: float, usual_p99_ms: float, rate: float) -> bool:

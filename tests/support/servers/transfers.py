@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
@@ -15,9 +15,7 @@ from workers.control.commands.b2b import SESSION_STATE_BRIDGED
 
 def read_cdrs(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs, ordered by start time."""
-    path = server.directory / "calls.json"
-    lines = path.read_text().splitlines() if path.exists() else []
-    return sorted(map(json.loads, lines), key=lambda call: call["start"])
+    return sorted(read_cdr_file(server.directory / "calls.json"), key=lambda call: call["start"])
 
 
 def expect_history(server: Sipherd, subject: str, text: str) -> None:
