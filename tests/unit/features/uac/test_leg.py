@@ -108,6 +108,19 @@ def test_500_without_retry_after_is_retried_once(call):
     assert call.outcomes == [Outcome.REJECTED]
 
 
+@pytest.mark.parametrize(
+    ("is_overtaken", "headers", "is_immediate"), [(True, "", True), (False, "", False), (True, "Retry-After: 3", False)]
+)
+def test_500_is_retried_at_once_if_a_later_request_has_overtaken_the_offer(call, is_overtaken, headers, is_immediate):
+    call.modify(call.bob)
+    if is_overtaken:
+        call.proxy.send(call.alice, call.alice.in_dialog("INFO"))
+    call.reply(call.bob, 500, "INVITE", headers=headers)
+    assert (call.seconds_until_retry(call.bob) < 0.2) == is_immediate
+    call.reply(call.bob, 500, "INVITE")
+    assert call.outcomes == [Outcome.REJECTED]
+
+
 def test_offers_wait_in_order_of_urgency(call):
     (
         call.modify(call.bob, 6000),
