@@ -40,7 +40,7 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
         f"20-{sized(27, full=99)} --short",
         f"0-{sized(2, full=49)} --short --faults=pause,restart",
         f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",
-        f"0-{sized(2, full=99)} --faults=links {sized('--short', full='')}",
+        *sized(["0-2 --faults=links --short"], full=[f"{x}-{x + 24} --faults=links" for x in range(0, 100, 25)]),
     ],
 )
 def test_ledger_agrees_with_the_nodes(simulate, seeds):
