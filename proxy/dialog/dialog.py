@@ -15,6 +15,7 @@ import cython
 
 from proxy.dialog.billing.clock_steps import encode_clock_step
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
+from proxy.dialog.billing.requested_end import choose_end_ms
 from proxy.dialog.encoding.fields import (
     copy_dialog_with_profile_added,
     copy_with_optional_field,
@@ -611,7 +612,9 @@ def _apply_end(dialog: Dialog, event: int, reason: int, code: int, sends_byes: b
     store, state = dialog.store, read_state(dialog.encoded_record)
     if _NEXT_STATE_BY_STATE_AND_EVENT[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
         return None
+    ended_ms = store.wall_ms
     if sends_byes:
+        ended_ms = choose_end_ms(dialog, store)
         mark_byes_pending(dialog, EndReason(reason), store.wall)
         dialog.flags |= BYE_PENDING_FLAGS
     if store.rules.replicated:
@@ -619,7 +622,7 @@ def _apply_end(dialog: Dialog, event: int, reason: int, code: int, sends_byes: b
     draft = mutable_copy(dialog.encoded_record)
     if code:
         put_u16(draft, END_STATUS_CODE_OFFSET, code)
-    mark_dialog_ended(draft, store, reason, store.wall_ms, dialog.cancelled)
+    mark_dialog_ended(draft, store, reason, ended_ms, dialog.cancelled)
     return draft
 
 

@@ -10,7 +10,9 @@ from typing import Any
 import cython
 
 from proxy.dialog.billing.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
+from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
 from proxy.dialog.encoding.layout import (
+    ANSWERED_MS_OFFSET,
     CLEANUP_PENDING_FLAGS,
     DIALOG_ID_NODE_OFFSET,
     FLAG_CDR_WRITE_STARTED,
@@ -24,6 +26,7 @@ from proxy.dialog.encoding.layout import (
     TIMEOUT_AT_S_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
+from proxy.dialog.encoding.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
 from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
@@ -106,6 +109,11 @@ class DialogStore:
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
         self.monotonic_time_s = monotonic
+
+    def ms_since_answer(self, record: bytes) -> int:
+        """Return the time since a call was answered, without steps of the system clock."""
+        answer_ms = read_time_without_clock_jumps_ms(record, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+        return max(self.wall_ms - self.clock_step_ms() - answer_ms, 0)
 
     def clock_step_ms(self) -> int:
         """Return the total adjustment of the system clock in ms, which call durations must exclude.

@@ -3,6 +3,5 @@ from proxy.dialog.encoding.header cimport read_time_without_clock_jumps_ms
 from proxy.dialog.view cimport DialogView, Party
 
 cdef long long _read_answer_ms(bytes record) except? -1
-cdef long long _ms_since_answer(Dialog dialog) except -1
 cpdef bint decides_billed_time(Party party) except -1
 cpdef store_last_seen(Dialog dialog)

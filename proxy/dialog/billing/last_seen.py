@@ -25,10 +25,6 @@ def _read_answer_ms(record: bytes) -> int:
     return read_time_without_clock_jumps_ms(record, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
 
 
-def _ms_since_answer(dialog: Dialog) -> int:
-    return max(dialog.store.wall_ms - dialog.store.clock_step_ms() - _read_answer_ms(dialog.encoded_record), 0)
-
-
 def _measure_unseen_ms(call: Dialog) -> int:
     """Return the time from an ended call's last sign of life until its recorded end."""
     record = call.encoded_record
@@ -67,12 +63,14 @@ def end_at_outage(recipient: Party) -> bool:
 
 def store_last_seen(dialog: Dialog) -> None:
     """Record that the gateway still has the call."""
-    dialog.update_or_retry(type(dialog).put_optional_field, LAST_SEEN_FIELD, b"%d" % _ms_since_answer(dialog))
+    seen_ms = dialog.store.ms_since_answer(dialog.encoded_record)
+    dialog.update_or_retry(type(dialog).put_optional_field, LAST_SEEN_FIELD, b"%d" % seen_ms)
 
 
 def on_answer_retransmitted(dialog: Dialog) -> None:
     """Record a gateway's repeated 2xx as a sign of life, because a call is not pinged before its ACK."""
-    if dialog.state == DialogState.CONFIRMED_NA and _ms_since_answer(dialog) >= _ACK_OVERDUE_MS:
+    awaits_ack = dialog.state == DialogState.CONFIRMED_NA
+    if awaits_ack and dialog.store.ms_since_answer(dialog.encoded_record) >= _ACK_OVERDUE_MS:
         store_last_seen(dialog)
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
+from proxy.dialog.billing.requested_end import note_end_request
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.dialog.feature_state.bridge import (
@@ -235,6 +236,7 @@ class BridgeManager(BridgedCalls, CallObserver):
         def mark_ended(record: Dialog) -> bool:
             if headers and record.variable(DIALOG_VARIABLE_FOR_BYE_HEADERS) is None:
                 record.put_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers)
+            note_end_request(record, record.store)
             return mark_byes_pending(record, end_reason, wall)
 
         partner.update_or_retry(mark_ended)

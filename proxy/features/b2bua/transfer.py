@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from proxy.dialog.billing.requested_end import note_end_request
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
 from proxy.dialog.feature_state.bridge import (
@@ -476,6 +477,7 @@ class Transfer(TransferorDialog):
                 mark_bye_as_completed(transferor, self.worker.wall, self.in_dialog_sender.timer_settings)
             self.bridged_calls.store_transfer_and_update_timers(record, None)
             if end_reason is not None:
+                note_end_request(record, record.store)
                 mark_byes_pending(record, end_reason, self.worker.wall)
             return True
 

@@ -35,6 +35,27 @@ def test_transferor_is_reconnected_if_target_hangs_up_after_answering(tmp_path):
     assert b"m=audio 5000 " in harness.carrier.last("INVITE").body
 
 
+@pytest.mark.parametrize(("leaving", "remaining"), [("carrier", "target"), ("target", "carrier")])
+def test_bridged_calls_end_at_the_same_time_although_the_second_bye_is_late(tmp_path, monkeypatch, leaving, remaining):
+    """A worker or a node can fail after it has asked the other call to end."""
+    harness = AutoAnswerTransfer(tmp_path)
+    harness.respond_to_pending(9)
+    harness.deliver(harness.world.wait(7))
+    bridged_calls, phone = harness.world.bridged_calls, getattr(harness, leaving)
+    keys = [key for key, _ in harness.world.dialog_table.scan(0, 1_000_000)[0]]
+    with monkeypatch.context() as patch:
+        patch.setattr(bridged_calls, "notify_owning_worker", lambda _: None)
+        harness.send(phone, phone.in_dialog("BYE"))
+    hung_up_ms = harness.world.worker.wall_ms
+    harness.deliver(harness.world.wait(3))
+    assert harness.world.dialog_table.count_early_and_active() == (0, 1)
+    for key in keys:
+        bridged_calls.notify_owning_worker(key)
+    harness.deliver(harness.world.collect_sent_messages())
+    assert getattr(harness, remaining).last("BYE")
+    assert [bridged_calls.load_dialog(key).ended_ms for key in keys] == [hung_up_ms] * 2
+
+
 class InboundAttendedTransfer(AttendedTransfer):
     """An attended transfer whose consultation call was placed by the transfer target."""
 
