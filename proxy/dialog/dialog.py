@@ -15,7 +15,6 @@ import cython
 
 from proxy.dialog.billing.clock_steps import encode_clock_step
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
-from proxy.dialog.billing.requested_end import choose_end_ms
 from proxy.dialog.encoding.fields import (
     copy_dialog_with_profile_added,
     copy_with_optional_field,
@@ -54,7 +53,7 @@ from proxy.dialog.encoding.record import (
     replace_dialog_field,
 )
 from proxy.dialog.legs.cseq_shift import note_received_cseq
-from proxy.dialog.legs.pending_byes import mark_byes_pending
+from proxy.dialog.legs.pending_byes import choose_end_ms, mark_byes_pending
 from proxy.dialog.legs.reachability import put_address_time_ms
 from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes

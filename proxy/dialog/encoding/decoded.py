@@ -147,6 +147,7 @@ class DialogRecord:
     trunks: bytes = declare_optional_field(optional_fields.TRUNKS_FIELD)
     bye_retries: bytes = declare_optional_field(optional_fields.BYE_RETRIES_FIELD)
     last_seen: bytes = declare_optional_field(optional_fields.LAST_SEEN_FIELD)
+    end_requested: bytes = declare_optional_field(optional_fields.END_REQUESTED_FIELD)
     address_changes: bytes = declare_optional_field(optional_fields.ADDRESS_CHANGES_FIELD)
     unreachable_since: bytes = declare_optional_field(optional_fields.UNREACHABLE_FIELD)
     emergency_mark: bytes = declare_optional_field(optional_fields.EMERGENCY_FIELD)

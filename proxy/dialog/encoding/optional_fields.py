@@ -65,7 +65,8 @@ CALLER_REASON_FIELD: Final = _declare(b"caller_reason")  # the Reason header of 
 CALLEE_REASON_FIELD: Final = _declare(b"callee_reason")  # the Reason header of the callee's BYE
 BYE_RETRIES_FIELD: Final = _declare(b"retries")  # see `ByeRetries`
 LAST_SEEN_FIELD: Final = _declare(b"seen")  # see last_seen.py
-END_REQUESTED_FIELD: Final = _declare(b"end_requested")  # see requested_end.py
+# the milliseconds from the answer until `mark_call_abandoned`, so that a step of the system clock does not affect it
+END_REQUESTED_FIELD: Final = _declare(b"end_requested")
 
 # The total adjustment of the system clock at each of the call's times (clock_steps.py)
 CLOCK_ADJUSTMENT_AT_CALL_START_FIELD: Final = _declare(b"start_step")

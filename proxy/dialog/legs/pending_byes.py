@@ -8,8 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.optional_fields import END_REQUESTED_FIELD
 from proxy.dialog.legs.cseq_shift import allocate_bye_cseq, note_received_cseq
 from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
+from proxy.dialog.store import DialogStore
 from proxy.dialog.timers.deadlines import ByeRetries, next_dialog_timer_deadline
 from proxy.dialog.timers.intervals import BYE_CONFIRMATION_TIMEOUT_S, BYE_RECHECK_INTERVAL_S, DialogTimerSettings
 from proxy.dialog.view import DialogView, Party
@@ -18,6 +20,7 @@ from proxy.limits.bounds import MAX_CSEQ
 _RETRY_DELAYS_S: Final = (1, 2, 4, 8, 16)  # the last one is repeated
 _CSEQS_FOR_RETRIES: Final = 100
 _MAX_RECONNECT_WAIT_S: Final = 300  # the CDR waits too
+_MAX_DURATION_DIGITS: Final = 15  # the field may come from a peer
 
 
 def pending_bye_flag(party: Party) -> int:
@@ -46,6 +49,25 @@ def mark_byes_pending(record: DialogView, reason: EndReason, now: int) -> bool:
         record.next_check_at = now
         is_marked = True
     return is_marked
+
+
+def mark_call_abandoned(record: DialogView, reason: EndReason, store: DialogStore) -> bool:
+    """Record that a call must end as of now, because its other party has left. Return False if nothing changes.
+
+    Ending it is a later write, which a failure can delay by seconds. The new node cannot tell whether the BYE has been
+    sent, so the call is billed only until now (rule R32).
+    """
+    if record.answered_ms and record.is_live and not record.flags & layout.FLAG_END_REQUESTED:
+        record.put_optional_field(END_REQUESTED_FIELD, b"%d" % store.ms_since_answer(record.encoded_record))
+    return mark_byes_pending(record, reason, store.wall)
+
+
+def choose_end_ms(record: DialogView, store: DialogStore) -> int:
+    """Return the wall clock time with which to end a call: that of `mark_call_abandoned`, or else the current one."""
+    requested = record.get_optional_field(END_REQUESTED_FIELD)[:_MAX_DURATION_DIGITS]
+    if not requested.isdigit():
+        return store.wall_ms
+    return store.wall_ms - max(store.ms_since_answer(record.encoded_record) - int(requested), 0)
 
 
 def mark_bye_pending(party: Party) -> bool:

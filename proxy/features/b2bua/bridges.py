@@ -13,7 +13,6 @@ from typing import Final
 from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.billing.requested_end import note_end_request
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.dialog.feature_state.bridge import (
@@ -34,7 +33,7 @@ from proxy.dialog.feature_state.bridge import (
 from proxy.dialog.feature_state.topology_hiding import read_hiding_state, topology_hiding_state_after_transfer
 from proxy.dialog.legs.cseq_shift import cseq_before_forwarding, is_unrecorded_request, note_unrecorded_request
 from proxy.dialog.legs.local_requests import build_from_and_to_headers
-from proxy.dialog.legs.pending_byes import mark_byes_pending
+from proxy.dialog.legs.pending_byes import mark_call_abandoned
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.timer_negotiation import (
     encode_agreed_timer,
@@ -231,13 +230,12 @@ class BridgeManager(BridgedCalls, CallObserver):
         partner = self.find_dialog_bridged_to(dialog)
         if partner is None or not partner.is_live:
             return None
-        end_reason, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
+        end_reason = reason or bye_end_reason(partner.from_caller)
 
         def mark_ended(record: Dialog) -> bool:
             if headers and record.variable(DIALOG_VARIABLE_FOR_BYE_HEADERS) is None:
                 record.put_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers)
-            note_end_request(record, record.store)
-            return mark_byes_pending(record, end_reason, wall)
+            return mark_call_abandoned(record, end_reason, record.store)
 
         partner.update_or_retry(mark_ended)
         return partner

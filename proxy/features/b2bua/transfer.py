@@ -19,7 +19,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from proxy.dialog.billing.requested_end import note_end_request
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
 from proxy.dialog.feature_state.bridge import (
@@ -36,7 +35,7 @@ from proxy.dialog.feature_state.bridge import (
     TransferState,
 )
 from proxy.dialog.feature_state.bridged import find_transferee, mark_party_as_having_left
-from proxy.dialog.legs.pending_byes import mark_bye_as_completed, mark_byes_pending
+from proxy.dialog.legs.pending_byes import mark_bye_as_completed, mark_call_abandoned
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
     ask_transfer_target_for_sdp_offer,
@@ -477,8 +476,7 @@ class Transfer(TransferorDialog):
                 mark_bye_as_completed(transferor, self.worker.wall, self.in_dialog_sender.timer_settings)
             self.bridged_calls.store_transfer_and_update_timers(record, None)
             if end_reason is not None:
-                note_end_request(record, record.store)
-                mark_byes_pending(record, end_reason, self.worker.wall)
+                mark_call_abandoned(record, end_reason, record.store)
             return True
 
         self.end_music_on_hold()
