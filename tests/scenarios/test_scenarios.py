@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from proxy.features.b2bua.attended_transfer import Consultation
+from proxy.features.b2bua.transfer import Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from tests.support.calls.flow import Flow, play
@@ -166,3 +168,19 @@ def test_on_reply_handler_leaks_nothing(tmp_path):
     assert kit.world.transaction_and_timer_counts() == (0, 0, 0)
     assert kit.log == []
     assert leaked_cycle_types() == []
+
+
+def test_retrieval_is_not_undone_by_a_worker_that_has_read_its_state_before_the_bridging(tmp_path, monkeypatch):
+    """The retrieving call's worker can be preempted between reading its own record and that of the parked call."""
+    consultations, resume, close = [], Consultation.resume, Transfer.close
+
+    def close_and_resume_late(transfer, *reason):
+        close(transfer, *reason)
+        for consultation in consultations:
+            resume(consultation)
+
+    monkeypatch.setattr(Consultation, "resume", lambda self: consultations.append(self) or resume(self))
+    monkeypatch.setattr(Transfer, "close", close_and_resume_late)
+    path = Path(__file__).with_name("parked_by_blind_transfer.txt")
+    assert play(path, Flow(tmp_path)) == path.read_text()
+    assert consultations

@@ -252,7 +252,8 @@ class Consultation:
     def _clean_up(self) -> None:
         """Hold the transfer target after the transfer has failed, and return the call to the transferor."""
         state, dialog, leg = self._state, self._transfer.load_dialog(), self._transfer.leg(self._target)
-        if dialog is None:
+        # Since `state` was read, the transfer's worker may have bridged this call and then ended its own.
+        if dialog is None or (dialog.transfer or TransferState()).step != STEP_REQUESTING_SDP_OFFER:
             return
         keep_rewriting_sdp_origin(dialog, self._target)
         if state.sends_offer_to_target and state.transferee_sdp:  # it must stop sending to the transferee
