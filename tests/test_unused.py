@@ -33,7 +33,7 @@ USED_ELSEWHERE = {
         "end_reason_text", "identity_headers", "media_summary", "topology_hiding", "trunks",
         "caller_cseq_at_last_proxy_request", "callee_cseq_at_last_proxy_request",
         "previous_cseq_offset_to_caller", "previous_cseq_offset_to_callee",
-        "address_changes", "unreachable_since", "caller_reason", "callee_reason",
+        "address_changes", "unreachable_since", "caller_reason", "callee_reason", "end_requested",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "q850_cause", "setup_time", "siprec",
