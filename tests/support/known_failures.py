@@ -100,12 +100,6 @@ KNOWN_FAILURES = (
         "an unreplicated answer has the time of its retransmission, as the ledger allows, so 0.5 of 3.8 s are billed",
     ),
     KnownFailure(
-        {121397871053: 1},
-        "nodes --corrupt",
-        "CDR wrong",
-        "the link of an anycast cluster flaps, and a transferred call is billed until the second node's BYE, 3 s late",
-    ),
-    KnownFailure(
         {350712: 2},
         "nodes",
         "never connected to the target",

@@ -68,6 +68,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "320492",
         "320144 320601 320855 320879 321068",  # a restarted anycast node
         "320576",
+        "121397871053 --corrupt",  # the second BYE of a transferred call is late
         "321149",
         "310345 --faults=links",
         "340439 --faults=links",
