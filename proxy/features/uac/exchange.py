@@ -21,9 +21,10 @@ from proxy.features.uac.glare import (
     MAX_NEXT_ATTEMPT_DELAY_S,
     URGENT_RETRY_DELAY_S,
     glare_delay_s,
+    was_overtaken,
 )
 from proxy.features.uac.sdp_path import SdpPath
-from proxy.sip.header_ids import ALLOW, MIN_SE, RETRY_AFTER
+from proxy.sip.header_ids import ALLOW, MIN_SE
 from proxy.sip.headers import parse_expires
 from proxy.sip.message import Message
 from proxy.sip.multipart import attach_to_sdp
@@ -201,7 +202,8 @@ class Exchange:
         delay_s = glare_delay_s(self._worker.branch_and_route_signer, self._party, response, self._retries)
         self._retries, self._waited_s = self._retries + 1, self._waited_s + delay_s
         may_wait = change.waits_out_glare and self._retries <= MAX_GLARE_RETRIES and self._waited_s <= MAX_GLARE_WAIT_S
-        if self._may_retry_at_once(response) or self._was_overtaken(response):
+        is_overtaken = self._reload_party() and was_overtaken(self._party, response, self.cseq, self._retries)
+        if is_overtaken or self._may_retry_at_once(response):
             delay_s, may_wait = URGENT_RETRY_DELAY_S, True
         if delay_s and may_wait:
             self._enter(LegState.BACKING_OFF, delay_s)
@@ -224,15 +226,6 @@ class Exchange:
         is_first_glare = rejection.status == 491 and self._retries == 1
         is_urgent = self.change.urgency is Urgency.RESTORES_AUDIO
         return is_first_glare and is_urgent and self._reload_party() and self._party.cseq > self._party_cseq
-
-    def _was_overtaken(self, rejection: Message) -> bool:
-        """Return True if a 500 is due to a later request, such as a ping, that has reached the party first.
-
-        The party has rejected only the CSeq (RFC 3261 §12.2.2), so there is nothing to wait for.
-        """
-        if rejection.status != 500 or rejection.header(RETRY_AFTER) or self._retries > MAX_GLARE_RETRIES:
-            return False
-        return self._reload_party() and last_sent_cseq(self._party) > self.cseq
 
     def _retry_differently(self, rejection: Message) -> bool:
         """Send the same offer with a longer session interval or the other method, if that may help."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.dialog.legs.cseq_shift import last_sent_cseq
 from proxy.dialog.view import Party
 from proxy.sip.header_ids import RETRY_AFTER
 from proxy.sip.message import Message
@@ -29,3 +30,12 @@ def glare_delay_s(signer: BranchAndRouteSigner, party: Party, response: Message,
     # Towards a callee, this server speaks for the owner of the Call-ID, who waits longer.
     delay_s = (1 + chance % 200 if party.is_caller else 210 + chance % 191) / 100
     return max(delay_s, int(seconds[:6])) if seconds.isdigit() else delay_s
+
+
+def was_overtaken(party: Party, response: Message, cseq: int, retries: int) -> bool:
+    """Return True if a 500 is due to a later request, such as a ping, that has reached the party first.
+
+    The party has rejected only the CSeq (RFC 3261 §12.2.2), so there is nothing to wait for.
+    """
+    may_be_out_of_order = response.status == 500 and not response.header(RETRY_AFTER)
+    return may_be_out_of_order and retries <= MAX_GLARE_RETRIES and last_sent_cseq(party) > cseq
