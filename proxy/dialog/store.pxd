@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.versions.hlc cimport HybridClock
+from proxy.dialog.encoding.header cimport read_steady_answer_ms
 from proxy.dialog.encoding.record cimport (
     is_record_well_formed, read_dialog_string, packed_early_and_active_count,
 )
@@ -42,6 +43,7 @@ cdef class DialogStore:
     cdef public double next_commit_retry_at
 
     cpdef set_time(self, long long wall_ms, double monotonic=*)
+    cpdef Py_ssize_t ms_since_answer(self, bytes record) except? -1
     @cython.locals(base="long long", monotonic_ms="long long", step="long long")
     cpdef Py_ssize_t clock_step_ms(self) except? -1
     @cython.locals(dialog_id=bytearray, p="unsigned char *")

@@ -10,9 +10,8 @@ from typing import Any
 import cython
 
 from proxy.dialog.billing.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
-from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header import read_steady_answer_ms
 from proxy.dialog.encoding.layout import (
-    ANSWERED_MS_OFFSET,
     CLEANUP_PENDING_FLAGS,
     DIALOG_ID_NODE_OFFSET,
     FLAG_CDR_WRITE_STARTED,
@@ -26,7 +25,6 @@ from proxy.dialog.encoding.layout import (
     TIMEOUT_AT_S_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
-from proxy.dialog.encoding.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
 from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
@@ -112,8 +110,7 @@ class DialogStore:
 
     def ms_since_answer(self, record: bytes) -> int:
         """Return the time since a call was answered, without steps of the system clock."""
-        answer_ms = read_time_without_clock_jumps_ms(record, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
-        return max(self.wall_ms - self.clock_step_ms() - answer_ms, 0)
+        return max(self.wall_ms - self.clock_step_ms() - read_steady_answer_ms(record), 0)
 
     def clock_step_ms(self) -> int:
         """Return the total adjustment of the system clock in ms, which call durations must exclude.

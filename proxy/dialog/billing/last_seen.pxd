@@ -1,7 +1,6 @@
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.encoding.header cimport read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header cimport read_steady_answer_ms, read_time_without_clock_jumps_ms
 from proxy.dialog.view cimport DialogView, Party
 
-cdef long long _read_answer_ms(bytes record) except? -1
 cpdef bint decides_billed_time(Party party) except -1
 cpdef store_last_seen(Dialog dialog)

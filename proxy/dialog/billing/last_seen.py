@@ -8,12 +8,8 @@ from __future__ import annotations
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
-from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
-from proxy.dialog.encoding.optional_fields import (
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-    LAST_SEEN_FIELD,
-)
+from proxy.dialog.encoding.header import read_steady_answer_ms, read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, LAST_SEEN_FIELD
 from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
 from proxy.dialog.timers.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.view import Party
@@ -21,15 +17,11 @@ from proxy.dialog.view import Party
 _ACK_OVERDUE_MS = 1_000  # a single lost packet is not worth a write
 
 
-def _read_answer_ms(record: bytes) -> int:
-    return read_time_without_clock_jumps_ms(record, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
-
-
 def _measure_unseen_ms(call: Dialog) -> int:
-    """Return the time from an ended call's last sign of life until its recorded end."""
+    """Return the time from an ended call's last recorded activity until its recorded end."""
     record = call.encoded_record
     end_ms = read_time_without_clock_jumps_ms(record, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-    return end_ms - _read_answer_ms(record) - Outage(call.store.table).seen_after_answer_ms(call)
+    return end_ms - read_steady_answer_ms(record) - Outage(call.store.table).seen_after_answer_ms(call)
 
 
 def decides_billed_time(party: Party) -> bool:
@@ -39,7 +31,7 @@ def decides_billed_time(party: Party) -> bool:
     return Outage(party.dialog.store.table).is_unverified(party.dialog)
 
 
-def is_sign_of_life(party: Party) -> bool:
+def counts_as_activity(party: Party) -> bool:
     """Return True if a party's response to a ping shows that the call is still billed.
 
     Just after an outage one phone is not enough, because the other may have hung up. `OutageProbe` asks both.
@@ -68,14 +60,14 @@ def store_last_seen(dialog: Dialog) -> None:
 
 
 def on_answer_retransmitted(dialog: Dialog) -> None:
-    """Record a gateway's repeated 2xx as a sign of life, because a call is not pinged before its ACK."""
+    """Record a gateway's repeated 2xx as activity, because a call is not pinged before its ACK."""
     awaits_ack = dialog.state == DialogState.CONFIRMED_NA
     if awaits_ack and dialog.store.ms_since_answer(dialog.encoded_record) >= _ACK_OVERDUE_MS:
         store_last_seen(dialog)
 
 
 def move_end_to_last_seen(party: Party) -> None:
-    """Mark a call's end as inferred, and move it back to the gateway's last sign of life.
+    """Mark a call's end as inferred, and move it back to the gateway's last recorded activity.
 
     Without pings the end stays, because a caller could otherwise erase a whole call with a BYE that bypasses us. But a
     call that ended during an outage ends when that began.
@@ -92,7 +84,7 @@ def move_end_to_last_seen(party: Party) -> None:
 
 
 def is_billed_until_last_seen(call: Dialog) -> bool:
-    """Return True if an ended call's end has been moved back to its last sign of life, and no outage has hidden it."""
+    """Return True if an ended call's end is at its last recorded activity, and no outage has hidden it."""
     return _measure_unseen_ms(call) <= 0 and not Outage(call.store.table).is_unverified(call)
 
 

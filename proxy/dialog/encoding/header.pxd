@@ -24,3 +24,4 @@ cpdef void clear_flags(unsigned char *draft, unsigned int flags) noexcept
 cpdef Py_ssize_t read_time_without_clock_jumps_ms(
     bytes encoded_dialog, int timestamp_offset, bytes clock_jump_field
 ) except? -1
+cpdef Py_ssize_t read_steady_answer_ms(bytes encoded_dialog) except? -1

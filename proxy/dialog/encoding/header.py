@@ -21,6 +21,7 @@ from proxy.dialog.encoding.layout import (
     RECORD_HEADER_BYTES,
     STATE_OFFSET,
 )
+from proxy.dialog.encoding.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
@@ -104,3 +105,8 @@ def read_time_without_clock_jumps_ms(encoded_dialog: bytes, timestamp_offset: in
         return wall_ms
     step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
     return wall_ms - step_ms if -_MAX_CLOCK_STEP_MS < step_ms < _MAX_CLOCK_STEP_MS else wall_ms
+
+
+def read_steady_answer_ms(encoded_dialog: bytes) -> int:
+    """Return the time of a call's answer, without the steps of the system clock until then."""
+    return read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)

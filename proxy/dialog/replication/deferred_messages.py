@@ -483,8 +483,8 @@ def _copy_with_end_time_of_bye(payload: bytes, leg_offset: int, unmatched: Messa
     """Return a copy of an ended call's record with the arrival time of the BYE `unmatched` as its end.
 
     The BYE counts if it is older than the recorded end. If a failed ping has ended the call, the recorded end is only
-    its last sign of life, so a later BYE counts too, provided that it was accepted. The result is None otherwise, and
-    if the leg at `leg_offset` was not the last to end.
+    its last recorded activity, so a later BYE counts too, provided that it was accepted. The result is None otherwise,
+    and if the leg at `leg_offset` was not the last to end.
     """
     flags = get_u32(payload, layout.FLAGS_OFFSET)
     is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(payload, layout.ENDED_MS_OFFSET)

@@ -16,7 +16,7 @@ from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.leg_route import find_closed_flow
 from proxy.core.next_hop.moved_phones import find_moved_party
-from proxy.dialog.billing.last_seen import is_sign_of_life
+from proxy.dialog.billing.last_seen import counts_as_activity
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
@@ -273,7 +273,7 @@ class InDialogSender(ByeSender):
         elif status and status not in _NO_EVIDENCE_STATUSES:
             if party.dialog.get_optional_field(UNREACHABLE_FIELD):
                 party.update_or_retry(put_unreachable_since, 0)
-            if is_sign_of_life(party):
+            if counts_as_activity(party):
                 self._repeater.store_last_seen(party.dialog)
 
     def _has_missed_phone(self, phone: Party, status: int) -> bool:

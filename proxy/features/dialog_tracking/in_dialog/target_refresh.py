@@ -17,7 +17,7 @@ _TARGET_REFRESH_METHODS = ("INVITE", "UPDATE")
 
 
 def check_sender(request: ForwardingState, sender: Party) -> None:
-    """Mark a request as unverified if the other party has sent it in a phone's name. Otherwise it is a sign of life."""
+    """Mark a request as unverified if the other party has sent it in a phone's name. Otherwise record activity."""
     if request.is_sender_unverified:
         _log_ignored_contact(request, sender)
     elif not sender.is_gateway() and _is_from_other_party(request, sender):
