@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import subprocess
@@ -11,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone, hang_up
@@ -86,8 +86,9 @@ def test_transcoded_call_follows_commands_a_crash_and_a_nat_rebinding(tmp_path):
         rebound.to = listener.to
         assert wait_until(lambda: rebound.send_rtp() or speaker.send_rtp() or rebound.next_type() == 8, 20, 0)
         hang_up(alice, alice, bob, call)
-        assert wait_until(lambda: (tmp_path / "cdr").exists() and (tmp_path / "cdr").stat().st_size, 20, 0.1)
-        media = json.loads((tmp_path / "cdr").read_text())["media"]
+        assert wait_until(lambda: read_cdr_file(tmp_path / "cdr"), 20, 0.1)
+        (cdr,) = read_cdr_file(tmp_path / "cdr")
+        media = cdr["media"]
         assert [move["cause"] for move in media["moves"]] == ["command", "command", "relay_unreachable"]
         assert media["seconds_without_relay"] > 0.7
         assert (

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S
 from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.ledger.audio import Period, Reception, find_silences, subtract
@@ -202,5 +203,5 @@ def merge_cdrs(cdrs: Sequence[Cdr]) -> list[Cdr]:
 
 def read_cdrs(paths: Iterable[Path]) -> list[Cdr]:
     """Read CDR files. Identical lines from several nodes are returned only once."""
-    lines = {line for path in paths if path.is_file() for line in path.read_text().splitlines()}
+    lines = {json.dumps(cdr) for path in paths if path.is_file() for cdr in read_cdr_file(path)}
     return [json.loads(line) for line in sorted(lines)]
