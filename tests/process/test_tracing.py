@@ -78,15 +78,15 @@ def test_homer_gets_all_messages_without_credentials(make_server: ServerFactory,
             alice.expect(200)
             make_two_calls(alice, bob)
         with traced.phone("carol", contact="<sip:carol@192.168.1.5>") as carol:
-            carol.respond(carol.expect(method="OPTIONS"), 200, "OK")
-            copies = homer.wait_for_line("SIP/2.0 200 OK", 13)
+            ping = carol.expect(method="OPTIONS")
+            carol.respond(ping, 200, "Alive")
+            homer.wait_for_line("SIP/2.0 200 Alive")
+            copies = homer.wait_for_line("SIP/2.0 200 OK", 12)
     assert traced.ladder(copies, "INVITE") == 2 * CALL_LADDER
-    assert traced.ladder(copies, "OPTIONS")[:4] == [
-        "alice -> server: OPTIONS",
-        "server -> alice: 200 OK",
-        "server -> carol: OPTIONS",
-        "carol -> server: 200 OK",
-    ]
+    assert traced.ladder(copies, "OPTIONS")[:2] == ["alice -> server: OPTIONS", "server -> alice: 200 OK"]
+    # The next keepalive follows within a second, and may be captured before the response to this one.
+    of_ping = [copy for copy in copies if ping.get("via").encode() in copy.message]
+    assert traced.ladder(of_ping, "OPTIONS") == ["server -> carol: OPTIONS", "carol -> server: 200 Alive"]
     assert not any(b"secret" in copy.message for copy in copies)
     assert {copy.protocol for copy in copies if copy.direction.startswith(f"127.0.0.1:{traced.tls}")} == {6}
 
