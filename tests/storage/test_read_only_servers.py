@@ -77,6 +77,8 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
 
     first.switch_over(second)
     wait_for(lambda: "database is read-only" in node.log)
+    # That message may be about the second server before its promotion, which the node notices within a second.
+    wait_for(lambda: node.log.count("rows loaded") >= 2)
     for number in range(8):  # so that every query thread is used
         assert phone.try_register(f"user{number}") == 200
         assert write_note(phone, "after") == "written"
