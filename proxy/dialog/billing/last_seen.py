@@ -10,7 +10,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.header import read_steady_answer_ms, read_time_without_clock_jumps_ms
 from proxy.dialog.encoding.optional_fields import CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, LAST_SEEN_FIELD
-from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
+from proxy.dialog.states import PING_END_REASONS, EndReason
 from proxy.dialog.timers.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.view import Party
 
@@ -60,9 +60,11 @@ def store_last_seen(dialog: Dialog) -> None:
 
 
 def on_answer_retransmitted(dialog: Dialog) -> None:
-    """Record a gateway's repeated 2xx as activity, because a call is not pinged before its ACK."""
-    awaits_ack = dialog.state == DialogState.CONFIRMED_NA
-    if awaits_ack and dialog.store.ms_since_answer(dialog.encoded_record) >= _ACK_OVERDUE_MS:
+    """Record a gateway's repeated 2xx as activity, because a call is not pinged before its ACK.
+
+    This holds after the ACK has been forwarded too, because it may never have reached the gateway.
+    """
+    if dialog.is_live and dialog.store.ms_since_answer(dialog.encoded_record) >= _ACK_OVERDUE_MS:
         store_last_seen(dialog)
 
 
