@@ -119,12 +119,15 @@ KNOWN_FAILURES = (
     ),
     *(
         KnownFailure(
-            {159360879304: 2},
+            seeds,
             simulation,
             "lasts 0.0 to 0.0 s",
             "a carrier's BYE overtakes its first response with a To tag, so it belongs to no dialog",
         )
-        for simulation in ("billing", "billing --replays")
+        for simulation, seeds in (
+            ("billing", {159360879304: 2, 78436368897: 2}),
+            ("billing --replays", {159360879304: 2}),
+        )
     ),
 )
 

@@ -22,7 +22,7 @@ from tests.simulation.billing.party import Party
 
 _BYE_RESPONSE_WAIT_S: Final = 3.6
 _NO_SUCH_DIALOG: Final = 481
-_NOT_SIGNS_OF_LIFE: Final = (_NO_SUCH_DIALOG, 502, 503, 504)  # a proxy in front of a dead gateway sends the last three
+_LOST_CALL_STATUSES: Final = (_NO_SUCH_DIALOG, 502, 503, 504)  # a proxy in front of a dead gateway sends the last three
 
 
 class Delivery(NamedTuple):
@@ -91,12 +91,15 @@ class BillableLeg:
         is_accepted = any(each.message.status == 200 for each in responses)
         if first_bye in own_byes or is_accepted:
             return Interval(low, max(first_bye, ended_at))
-        signs = self._list_signs_of_life()
+        signs = self._list_activity_times()
         last_sign = max((time for time in signs if time <= min([first_bye, *failed_byes])), default=self.answer)
         last_sign = min(last_sign, ended_at)  # a carrier may repeat its 2xx after it has stopped billing
         branches = {each.message.branch for each in self._received if each.is_request("BYE")}
         is_hidden = branches - {each.message.branch for each in responses if each.message.status == _NO_SUCH_DIALOG}
-        return Interval(last_sign, max(ended_at, first_bye) if causes or is_hidden else max(ended_at, *signs))
+        if causes or is_hidden:
+            return Interval(last_sign, max(ended_at, first_bye))
+        # A 2xx that is repeated after an ACK counts too, because the server cannot know that the ACK was accepted.
+        return Interval(last_sign, max(ended_at, *signs, *self._answers))
 
     def _list_byes_before(self, time: float) -> list[Delivery]:
         """Return the parties' BYEs that may have caused a BYE to the carrier at this time."""
@@ -107,9 +110,9 @@ class BillableLeg:
         """Return the carrier's response that has completed each transaction."""
         return [*{each.message.branch: each for each in reversed(self._sent) if each.is_response(method)}.values()]
 
-    def _list_signs_of_life(self) -> list[float]:
+    def _list_activity_times(self) -> list[float]:
         """Return when the unacknowledged 2xx and the responses to pings arrived that show that the leg exists."""
         responses = self._list_first_responses("OPTIONS")
-        pings = [each.time for each in responses if each.message.status not in _NOT_SIGNS_OF_LIFE]
+        pings = [each.time for each in responses if each.message.status not in _LOST_CALL_STATUSES]
         acked_at = min((each.time for each in self._received if each.is_request("ACK")), default=inf)
         return [self.answer, *(time for time in self._answers if time < acked_at), *pings]
