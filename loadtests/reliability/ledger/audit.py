@@ -203,5 +203,5 @@ def merge_cdrs(cdrs: Sequence[Cdr]) -> list[Cdr]:
 
 def read_cdrs(paths: Iterable[Path]) -> list[Cdr]:
     """Read CDR files. Identical lines from several nodes are returned only once."""
-    lines = {json.dumps(cdr) for path in paths if path.is_file() for cdr in read_cdr_file(path)}
-    return [json.loads(line) for line in sorted(lines)]
+    cdr_by_text = {json.dumps(cdr): cdr for path in paths if path.is_file() for cdr in read_cdr_file(path)}
+    return [cdr_by_text[text] for text in sorted(cdr_by_text)]
