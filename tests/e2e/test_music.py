@@ -65,7 +65,6 @@ def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
     for phone in (media, bob, carol):
         phone.wait_registered()
     caller = start_external_call(baresip, bob)
-    assert wait_until(lambda: caller.has_received_tone(bob.tone), 20, 0.1), caller.output
 
     # Carol declines, so the original call continues.
     since = recording_position(caller)

@@ -11,7 +11,7 @@ import pytest
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import Baresip, call_and_check_audio
+from tests.support.baresip_runner import Baresip, call_and_check_audio, wait_for_two_way_audio
 from tests.support.servers.load_runs import run
 
 pytestmark = pytest.mark.ours
@@ -67,6 +67,7 @@ def test_softphones_talk_and_transfer(start):
     bob.command("accept")
     for phone in (alice, bob):
         phone.wait_event("CALL_ESTABLISHED")
+    wait_for_two_way_audio(alice, bob)
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
     carol.command("accept")

@@ -271,6 +271,12 @@ class Baresip:
                 self.process.wait()
 
 
+def wait_for_two_way_audio(caller: Baresip, callee: Baresip) -> None:
+    """Wait until each phone has received the other's tone."""
+    assert wait_until(lambda: callee.has_received_tone(caller.tone), 20, 0.1), callee.output
+    assert wait_until(lambda: caller.has_received_tone(callee.tone), 20, 0.1), caller.output
+
+
 def call_and_check_audio(caller: Baresip, callee: Baresip) -> None:
     """Make a call, check two-way audio directly between the phones, and hang up."""
     caller.command("dial", f"sip:{callee.user}@{callee.domain}")
@@ -278,8 +284,7 @@ def call_and_check_audio(caller: Baresip, callee: Baresip) -> None:
     callee.command("accept")
     caller.wait_event("CALL_ESTABLISHED")
     callee.wait_event("CALL_ESTABLISHED")
-    assert wait_until(lambda: callee.has_received_tone(caller.tone), 20, 0.1), callee.output
-    assert wait_until(lambda: caller.has_received_tone(callee.tone), 20, 0.1), caller.output
+    wait_for_two_way_audio(caller, callee)
     assert callee.media_source() in caller.rtp_ports
     assert caller.media_source() in callee.rtp_ports
     caller.command("hangup")
@@ -287,9 +292,14 @@ def call_and_check_audio(caller: Baresip, callee: Baresip) -> None:
 
 
 def start_external_call(start: Callable[..., Baresip], callee: Baresip) -> Baresip:
-    """Start an unregistered caller, connect it to an auto-answering phone, and return it."""
+    """Start an unregistered caller, connect it to an auto-answering phone, and return it once both have audio.
+
+    A transfer must not come sooner. If the SSRC changes after only one packet, baresip does not flush its jitter
+    buffer, and drops the new stream if its sequence numbers are lower.
+    """
     caller = start("49301234567", tone=440.0, expires=0)
     caller.command("dial", f"sip:{callee.user}@{callee.domain}")
     for phone in (caller, callee):
         phone.wait_event("CALL_ESTABLISHED")
+    wait_for_two_way_audio(caller, callee)
     return caller
