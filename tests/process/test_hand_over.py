@@ -114,11 +114,11 @@ def test_reload_moves_to_new_listen_address(exchange):
     exchange.alice.expect(200)
     exchange.finish()
     assert exchange.statistic("refused_stopping") == 1
-    reloaded = server.log.count(" reloaded ")
+    wait_for(lambda: " reloaded " in server.log)
     edit(server, f"127.0.0.1:{other}", "192.0.2.1:0")
     server.signal(signal.SIGHUP)
     wait_for(lambda: "reload refused" in server.log)
-    assert server.log.count(" reloaded ") == reloaded
+    assert server.log.count(" reloaded ") == 1
 
 
 def test_reload_is_rejected_if_address_is_in_use(exchange):
