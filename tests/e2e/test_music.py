@@ -15,7 +15,7 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import Baresip, start_external_call
+from tests.support.baresip_runner import Baresip, start_external_call, wait_for_two_way_audio
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import RtpEndpoint, establish_media_call, has_two_way_audio, relay_settings
 from tests.support.servers.transfers import answer_reinvite, refer, update_remote_media
@@ -86,8 +86,7 @@ def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
     carol.command("accept")
     for phone in (media, bob):
         phone.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: carol.has_received_tone(caller.tone), 20, 0.1), carol.output
-    assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
+    wait_for_two_way_audio(caller, carol)
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
 

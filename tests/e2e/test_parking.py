@@ -15,7 +15,7 @@ from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import Leg
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import start_external_call, write_tone
+from tests.support.baresip_runner import start_external_call, wait_for_two_way_audio, write_tone
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import are_relays_idle
 from tests.support.servers.transfers import expect_history, read_cdrs
@@ -90,8 +90,7 @@ def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, relay):
 
     carol.command("dial", f"sip:701@{carol.domain}")
     carol.wait_event("CALL_ESTABLISHED")
-    assert wait_until(lambda: carol.has_received_tone(caller.tone), 20, 0.1), carol.output
-    assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
+    wait_for_two_way_audio(caller, carol)
     assert wait_until(lambda: is_free(sipherd, "701"), 10.0)
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.nodes.servers import Sipherd
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from tests.e2e.worker_crash import WorkerCrash
 from tests.support.baresip_runner import Baresip, call_and_check_audio, wait_for_two_way_audio
@@ -73,8 +73,7 @@ def test_softphones_talk_and_transfer(start):
     carol.command("accept")
     assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", "a NOTIFY reported the transfer to Bob"
     carol.wait_event("CALL_ESTABLISHED")
-    assert wait_until(lambda: carol.has_received_tone(alice.tone), 20, 0.1)
-    assert wait_until(lambda: alice.has_received_tone(carol.tone), 20, 0.1)
+    wait_for_two_way_audio(alice, carol)
     carol.command("hangup")
     alice.wait_event("CALL_CLOSED")
 

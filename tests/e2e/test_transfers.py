@@ -17,7 +17,7 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import Baresip, start_external_call, write_tone
+from tests.support.baresip_runner import Baresip, start_external_call, wait_for_two_way_audio, write_tone
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.rtp import (
     RtpEndpoint,
@@ -56,8 +56,7 @@ def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
     carol.command("accept")
     carol.wait_event("CALL_ESTABLISHED")
     bob.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: carol.has_received_tone(caller.tone), 20, 0.1), carol.output
-    assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
+    wait_for_two_way_audio(caller, carol)
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
     assert wait_until(lambda: len(read_cdrs(sipherd)) == 2, 20, 0.1)
