@@ -280,6 +280,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     results |= {
         "shed": {name[13:]: n for name, n in statistics.items() if name.startswith("sipherd:shed_")},
         "overloads": statistics["sipherd:overloads"],
+        "transactions_refused": statistics["sipherd:transactions_refused"],
         "restarts": statistics["sipherd:restarts"],
         "internal_errors": statistics["sipherd:internal_errors"],
         "receive_drops": statistics["sipherd:receive_drops"] + statistics["sipherd:inbox_full"],
