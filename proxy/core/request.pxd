@@ -70,6 +70,7 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(message=Message)
     cpdef bint _passes_forwarding_checks(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
+    cdef bint _may_use_transaction_reserve(self) except *
     cpdef bint ensure_transaction(self) except *
     @cython.locals(
         worker=WorkerContext, forwarding=ForwardingState, observer=DialogObserver, fork=Fork

@@ -334,10 +334,17 @@ class ServerRequest(PolicyRunner):
             return True
         return False
 
+    def _may_use_transaction_reserve(self) -> bool:
+        """Return True for an in-dialog request or an emergency call, unless the reserve is used up."""
+        worker = self.worker
+        if worker.transaction_layer.is_full():
+            return False
+        return bool(self.message.to_tag) or worker.emergency_call_matcher.matches_request(self.message)
+
     def ensure_transaction(self) -> bool:
         """Create the server transaction, which absorbs retransmissions; return True if it exists.
 
-        If the transaction table is full, the request is rejected with 503. Transactions must live
+        At `[limits] transactions`, a new request is rejected with 503. Transactions must live
         on the worker that owns the Call-ID (rule R3 in ARCHITECTURE.md). If that is another worker,
         the request is dropped here and passed to that worker, which runs the policy again.
         """
@@ -347,7 +354,7 @@ class ServerRequest(PolicyRunner):
             return False
         worker = self.worker
         layer = worker.transaction_layer
-        if layer.is_nearly_full():
+        if layer.is_at_limit() and not self._may_use_transaction_reserve():
             worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
             self.reject_no_capacity(503)
             return False

@@ -76,7 +76,7 @@ cdef class TransactionLayer:
     @cython.locals(column=int)
     cpdef list get_stats(self)
     cpdef bint is_full(self) except *
-    cpdef bint is_nearly_full(self) except *
+    cpdef bint is_at_limit(self) except *
     @cython.locals(slots=Py_ssize_t)
     cdef count_message_size_against_capacity(self, Transaction transaction, Py_ssize_t size_bytes)
     cpdef prefetch_transaction_bucket(self, Message message)

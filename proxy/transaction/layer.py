@@ -199,8 +199,10 @@ class Transaction(TransactionEntry):
 class TransactionLayer:
     """The transaction layer of one worker, which holds all of its SIP transactions.
 
-    Memory is limited to `capacity` slots of `BYTES_PER_TRANSACTION_SLOT` bytes (see `is_full`).
-    Each transaction takes at least one slot, and several if it stores a large message.
+    Memory is counted in slots of `BYTES_PER_TRANSACTION_SLOT` bytes. Each transaction takes at least
+    one slot, and several if it stores a large message. New requests are admitted up to `capacity`
+    slots (see `is_at_limit`). As many again are a reserve for the calls that have been admitted (see
+    `is_full`), because a call's BYE takes as many slots as its INVITE.
 
     Messages to send are appended to `outbox`, as (datagram, address, listener, transaction or
     None).
@@ -231,11 +233,11 @@ class TransactionLayer:
         return [self.stats[column] for column in range(_TRANSACTION_STAT_COUNT)]
 
     def is_full(self) -> bool:
-        """Return True if one more transaction would exceed the capacity."""
-        return self.capacity_slots_used >= self.capacity
+        """Return True if both the capacity and the reserve are used up, so that no transaction may be created."""
+        return self.capacity_slots_used >= 2 * self.capacity
 
-    def is_nearly_full(self) -> bool:
-        """Return True if there is no room for both a server transaction and one client transaction."""
+    def is_at_limit(self) -> bool:
+        """Return True if a server transaction and one client transaction would need the reserve."""
         return self.capacity_slots_used + 1 >= self.capacity
 
     def count_message_size_against_capacity(self, transaction: Transaction, size_bytes: int) -> None:

@@ -17,7 +17,8 @@ class TransactionLimitSettings(SettingsSection):
     transactions: Annotated[WholeNumber, Field(ge=16, le=10_000_000), RELOADABLE] = 500_000
     """Maximum number of transactions per worker. Each takes about 2 kB and counts once more for
     every 2 kB of message; a relayed call leaves four behind for 32 seconds. Above the limit, new
-    requests get 503.
+    requests get 503. In-dialog requests, emergency calls, further branches and the server's own
+    requests are served up to twice the limit, so that established calls can end.
     """
 
     timer_c_seconds: Annotated[WholeSeconds, Field(ge=10, le=86_400), RELOADABLE] = 181

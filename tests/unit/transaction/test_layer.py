@@ -510,20 +510,22 @@ def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
 
 def test_capacity_counts_client_and_server_transactions():
     bench = Bench(capacity=3)
-    assert not bench.layer.is_nearly_full()
+    assert not bench.layer.is_at_limit()
     bench.serve()
-    assert not bench.layer.is_nearly_full()
+    assert not bench.layer.is_at_limit()
     bench.call()
-    assert bench.layer.is_nearly_full()  # no room for a request and a branch
-    assert not bench.layer.is_full()
-    bench.call("MESSAGE")
+    assert bench.layer.is_at_limit()  # no room for a request and a branch
+    for method in ("MESSAGE", "OPTIONS", "INFO", "BYE"):  # the capacity's last slot, and the reserve
+        assert not bench.layer.is_full()
+        bench.call(method)
     assert bench.layer.is_full()
     bench.advance_to(100)
+    assert not bench.layer.is_at_limit()
     assert not bench.layer.is_full()
 
 
 def test_large_messages_take_more_of_the_capacity():
-    bench = Bench(capacity=100)
+    bench = Bench(capacity=50)
     large = request().data + b"x" * 60_000
     for number in range(2):
         bench.layer.send_request(b"z9hG4bK%d" % number, "INVITE", large, CALLEE, 0, bench.user, 0)

@@ -293,6 +293,7 @@ def test_full_worker_fails_generated_request_with_503(tmp_path):
     world, results = World(tmp_path, transaction_capacity=2), []
     phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
+    world.layer.capacity = 1  # the relayed MESSAGE then fills the reserve too
     assert world.layer.is_full()
     client_request = UacRequest(world.worker, "OPTIONS", b"x", lambda *parts: b"", results.append)
     before = world.count("sipherd:transactions_refused")
