@@ -10,7 +10,7 @@ misses. The extension module that Python imports is a stub that calls the librar
 
 Measured on the benchmark's `provider-carrier` call, on a busy machine and to within about 4 points:
 without the linker script it costs 7 % more CPU time at full load and 6 % more at 500 CPS.
-docs/performance.md has the gain of the C rewriting.
+ARCHITECTURE.md has the gain of the C rewriting.
 """
 
 import fcntl
