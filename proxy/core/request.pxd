@@ -69,8 +69,9 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint passes_loop_checks(self) except *
     @cython.locals(message=Message)
     cpdef bint _passes_forwarding_checks(self) except *
-    @cython.locals(worker=WorkerContext, layer=TransactionLayer)
+    @cython.locals(worker=WorkerContext)
     cdef bint _may_use_transaction_reserve(self) except *
+    @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
     @cython.locals(
         worker=WorkerContext, forwarding=ForwardingState, observer=DialogObserver, fork=Fork
