@@ -267,8 +267,12 @@ static void start(double due, int user) {
     send_request(slot);
 }
 
+static int in_flight(void) { return OPERATIONS - free_count; }
+
 /* Return the next user without a pending REGISTER (RFC 3261 10.2), or -1 if there is none. */
 static int next_user(long *started) {
+    /* At a high rate, searching all users for each due operation would leave no time to read the responses. */
+    if (config.mode == REFRESH_MODE && in_flight() >= config.users) return -1;
     for (int passed = 0; passed < config.users; passed++) {
         int user = (int)((*started)++ % config.users);
         if (!registering[user]) return user;
@@ -432,8 +436,6 @@ static void retry(double t) {
 }
 
 /* ---- the loop ---- */
-
-static int in_flight(void) { return OPERATIONS - free_count; }
 
 static void exchange_datagrams(const struct timespec *timeout) {
     struct pollfd sockets[2] = {{caller.fd, POLLIN, 0}, {callee.fd, POLLIN, 0}};
