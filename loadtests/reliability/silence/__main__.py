@@ -153,19 +153,24 @@ class _Trial:
         return call.habit.can_move or self._fault.is_false_alarm or self._is_command
 
     def _judge_silence(self, cdrs: dict[Call | None, Cdr]) -> LoadTestJsonReport:
-        """Check each call's silence against the limit or its CDR, and return the figures of each habit."""
+        """Check each call's silence against the limit or its CDR.
+
+        Return the number of calls that were silent for too long, and the figures of each habit.
+        """
         by_habit: dict[str, LoadTestJsonReport] = {}
+        silent_too_long = 0
         for call, silence_s in self._silence_s.items():
             needs_remedy = call.habit in (Habit.LATCHES, Habit.ROLLED_OVER) and not self._is_command
             is_short = silence_s <= self._limit_s + _REMEDY_S * needs_remedy
             is_explained = not self._must_have_audio(call) and audit.explains_silence(cdrs.get(call, {}), silence_s)
             if not (is_short or is_explained):
+                silent_too_long += 1
                 self.violations.append(Violation(f"silent for {silence_s:.1f} s with habit {call.habit}", call))
             row = by_habit.setdefault(call.habit.value, {"longest_silence_s": 0, "moved": 0, "silent_with_cause": 0})
             row["longest_silence_s"] = max(row["longest_silence_s"], round(silence_s, 2))
             row["moved"] += bool((cdrs.get(call, {}).get("media") or {}).get("moves"))
             row["silent_with_cause"] += is_explained and not is_short
-        return {"habits": by_habit} if len(by_habit) > 1 else {}
+        return {"silent_too_long": silent_too_long} | ({"habits": by_habit} if len(by_habit) > 1 else {})
 
     def end_calls(self) -> LoadTestJsonReport:
         """Hang up, compare the CDRs with what the parties have seen, and return the silence that they state."""
