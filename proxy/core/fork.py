@@ -632,12 +632,14 @@ class Fork(ResponseContext):
         return True
 
     def discard_without_sending(self) -> None:
-        """Free an unfinished fork without sending anything or changing its dialog record.
+        """Free an unfinished fork without sending a response or changing its dialog record.
 
-        Its branches keep ringing for the worker or node that continues the call.
+        Its branches keep ringing for the worker or node that continues the call, unless the call has ended.
         """
         if self.final_status:
             return
+        if self.dialog_observer is not None:
+            self.dialog_observer.forks.on_fork_discarded(self)
         owner, layer = self.owner, self.worker.transaction_layer
         self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = None
         self.final_status = _FINAL_STATUS_AFTER_PEER_TAKEOVER

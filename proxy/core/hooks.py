@@ -271,6 +271,9 @@ class ForkObserver:
     def on_branch_ended(self, fork: BranchEventHandler, branch: Branch, message: Message | None) -> None:
         """Handle an INVITE branch that has ended while the caller has no final response yet."""
 
+    def on_fork_discarded(self, fork: BranchEventHandler) -> None:
+        """Handle a fork that this worker is about to drop, because its call seems to be handled elsewhere."""
+
     def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
         """Handle the first 2xx response to a forwarded request. This is the last chance to read the
         request, because the fork releases it afterwards.

@@ -114,7 +114,12 @@ class LateAnswers:
         if attempt is None:
             return False
         call = self._load_call(attempt)
-        if call and _can_take_answer(call, response.to_tag, True, False) and (call.answered_ms or not has_failed):
+        is_first_2xx = known is not None  # only unanswered branches are remembered
+        if (
+            call
+            and _can_take_answer(call, response.to_tag, True, is_first_2xx)
+            and (call.answered_ms or not has_failed)
+        ):
             return False
         if first_tag := self._find_first_answer(response)[0]:
             if first_tag == response.to_tag:

@@ -48,7 +48,7 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
 @pytest.mark.parametrize(
     "arguments",
     [
-        f"0-{sized(0, full=9)} 107 420060 --whole-nodes",
+        f"0-{sized(0, full=9)} 107 420060 45352462006 --whole-nodes",
         "0-29 57 69 74 81 132 189 243 284 565 740 1014 130442 --failing-writes",
     ],
     ids=["whole nodes", "failing writes"],
@@ -56,6 +56,12 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
 def test_cdrs_agree_with_the_carriers_in_a_separate_process(arguments: str) -> None:
     """These runs replace system calls, or the compiled modules."""
     command = [sys.executable, "-m", "tests.simulation.billing", *arguments.split()]
+    result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_bye_in_an_early_dialog_gives_no_free_call() -> None:
+    command = [sys.executable, "-m", "tests.simulation.billing.early_byes", *sized([], full=["--all"])]
     result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 

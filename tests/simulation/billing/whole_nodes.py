@@ -117,10 +117,14 @@ class WholeNodeSimulation(Simulation):
             for node in self.network.nodes:
                 node.start()
             self.wait(_SYNC_S)
-            return super().run()
+            return self.run_calls()
         finally:
             for node in self.network.nodes:
                 node.kill()
+
+    def run_calls(self) -> list[str]:
+        """Run the scenario through the started nodes, and return its violations."""
+        return super().run()
 
     def wait(self, seconds: float) -> None:
         """Let time pass, but stop once all calls are long over, because idle nodes cost as much as busy ones."""

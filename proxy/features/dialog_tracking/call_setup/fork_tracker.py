@@ -51,7 +51,7 @@ from proxy.features.dialog_tracking.call_setup.identity import store_callee_priv
 from proxy.features.dialog_tracking.call_setup.moved_callers import RingingCallers
 from proxy.features.dialog_tracking.collaborators import BridgedCallHandler, LateAnswerHandler
 from proxy.features.dialog_tracking.failover.failed_calls import hold_failure_response
-from proxy.features.dialog_tracking.failover.pending_cancels import stage_pending_cancels
+from proxy.features.dialog_tracking.failover.pending_cancels import cancel_ringing_branches, stage_pending_cancels
 from proxy.features.dialog_tracking.failover.ring_timeout import confirm_ended_call
 from proxy.features.dialog_tracking.failover.setup_state import (
     end_dialog_with_final_response,
@@ -310,6 +310,19 @@ class ForkTracker(ForkObserver):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
         dialog.update_or_retry(end_early_dialogs_of_callee, tag, branch_contact_and_destination(branch), store.wall_ms)
+
+    def on_fork_discarded(self, fork: Fork) -> None:  # type: ignore[override]
+        """Keep a gateway from answering a dropped fork's INVITE without a record (rule R31).
+
+        The call may only seem to have been answered through a peer, because of an ACK or a BYE in an early dialog.
+        """
+        dialog = fork.forwarding.dialog
+        if dialog is None or fork.is_in_dialog:
+            return
+        self._expect_late_answers(fork, dialog)
+        call = self.dialog_tracker.get_dialog(dialog.key)
+        if call is None or (call.did == dialog.did and not call.is_live):
+            cancel_ringing_branches(fork)
 
     def may_be_late_answer(self, fork: BranchEventHandler, response: Message) -> bool:
         """Return False if a gateway's 2xx is certainly the answer of its call, or a retransmission of that."""

@@ -18,6 +18,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import PENDING_CANCELS_FIELD
 from proxy.dialog.view import DialogView
 from proxy.errors import BadMessage, CorruptRecord
+from proxy.features.dialog_tracking.failover.ring_timeout import ringing_branches
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import address_from_sockaddr
 from proxy.transaction.timers import TimerOwner
@@ -45,6 +46,13 @@ def stage_pending_cancels(dialog: Dialog, fork: Fork, answering: Branch | None) 
         dialog.queue_optional_field_for_next_write(PENDING_CANCELS_FIELD, encoded)
     if encoded and answering is not None:
         _CancelWatch(fork.worker, dialog, branches).on_timer(0, fork.worker.now)
+
+
+def cancel_ringing_branches(fork: Fork) -> None:
+    """Send CANCEL without a transaction on the ringing branches of a fork that is about to be dropped."""
+    for branch in ringing_branches(fork):
+        with suppress(BadMessage):
+            send_last_message(fork.worker, fork.build_branch_cancel(branch, False))
 
 
 def resend_pending_cancels(worker: WorkerContext, call: DialogView) -> None:
