@@ -52,6 +52,12 @@ KNOWN_FAILURES = (
         "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
     ),
     KnownFailure(
+        {76851080078: 1},
+        "nodes --corrupt",
+        "ring timeout wrong",
+        "as in seed 350244, the replaced holder leaves the lease to its peer for 5 s after a split",
+    ),
+    KnownFailure(
         {360727: 1},
         "nodes --faults=links",
         "the standby has taken over",
