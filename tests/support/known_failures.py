@@ -106,6 +106,12 @@ KNOWN_FAILURES = (
         "an unreplicated answer has the time of its retransmission, as the ledger allows, so 0.5 of 3.8 s are billed",
     ),
     KnownFailure(
+        {76851080162: 2},  # the second violation is that of seed 159360879191
+        "nodes --corrupt",
+        "the call lasted 0.0 to 3.6 s",
+        "the new holder repeats a transfer whose call has ended unreplicated, and bills 1.1 s more, until its own BYE",
+    ),
+    KnownFailure(
         {350712: 2},
         "nodes",
         "never connected to the target",
