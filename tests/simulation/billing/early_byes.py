@@ -20,7 +20,7 @@ from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.agent import Leg
 from tests.simulation.billing.ledger import TOLERANCE_S
-from tests.simulation.billing.node import ALICE, HIDING_CALLS
+from tests.simulation.billing.node import ALICE
 from tests.simulation.billing.party import Party
 from tests.simulation.billing.simulation import Scenario
 from tests.simulation.billing.whole_nodes import WholeNodeSimulation
@@ -92,7 +92,7 @@ def list_cases(is_complete: bool) -> list[Case]:
     """Return all combinations, or else two cases that differ in every dimension."""
     if not is_complete:
         return [Case("", 70, True, False), Case("b2bua", 200, False, True)]
-    return [Case(*values) for values in product(("", *HIDING_CALLS), _ANSWER_DELAYS_S, (True, False), (False, True))]
+    return [Case(*values) for values in product(("", "b2bua"), _ANSWER_DELAYS_S, (True, False), (False, True))]
 
 
 def main() -> int:
