@@ -25,6 +25,12 @@ def choose_scenarios() -> Iterator[Scenario]:
         covered |= pairs
 
 
+def assert_module_succeeds(module: str, *arguments: str) -> None:
+    command = [sys.executable, "-m", module, *arguments]
+    result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 REGRESSION_SEEDS = (
     *(382, 523, 564, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
     *(12435, 13585, 14524, 15127, 16862, 50479, 50688, 102131, 103318, 103775, 107117, 108020, 130422),
@@ -55,15 +61,11 @@ def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path)
 )
 def test_cdrs_agree_with_the_carriers_in_a_separate_process(arguments: str) -> None:
     """These runs replace system calls, or the compiled modules."""
-    command = [sys.executable, "-m", "tests.simulation.billing", *arguments.split()]
-    result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_module_succeeds("tests.simulation.billing", *arguments.split())
 
 
 def test_bye_in_an_early_dialog_gives_no_free_call() -> None:
-    command = [sys.executable, "-m", "tests.simulation.billing.early_byes", *sized([], full=["--all"])]
-    result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_module_succeeds("tests.simulation.billing.early_byes", *sized([], full=["--all"]))
 
 
 def test_seeds_cover_every_pair_of_values() -> None:

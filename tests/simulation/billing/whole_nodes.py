@@ -127,7 +127,7 @@ class WholeNodeSimulation(Simulation):
         return super().run()
 
     def wait(self, seconds: float) -> None:
-        """Let time pass, but stop once all calls are long over, because idle nodes cost as much as busy ones."""
+        """Advance the simulated time. Stop early if all calls are long over, because idle nodes cost CPU time too."""
         network, end = self.network, self.network.scheduler.now + seconds
         while (left_s := end - network.scheduler.now) > LATENCY_S:
             super().wait(min(left_s, 5))
