@@ -10,6 +10,14 @@ import pytest
 from tests.process.cluster_harness import Pair, start_both
 from tests.support.servers.process_harness import SETTINGS, Server
 
+MAX_PRINTED_LOG_LINES = 100
+
+
+def print_log(server: Server) -> None:
+    """Print the end of a server's log. pytest shows it if the test has failed."""
+    lines = server.log_path.read_text(errors="replace").splitlines() if server.log_path.is_file() else []
+    print(f"{server.log_path}:", *lines[-MAX_PRINTED_LOG_LINES:], sep="\n")
+
 
 @pytest.fixture
 def make_server(tmp_path: Path) -> Iterator[Callable[..., Server]]:
@@ -24,6 +32,7 @@ def make_server(tmp_path: Path) -> Iterator[Callable[..., Server]]:
     yield make
     for server in servers:
         server.cleanup()
+        print_log(server)
 
 
 @pytest.fixture
