@@ -31,7 +31,7 @@ row = {}
 async def start(server):
     query = "SELECT 6 + :one AS number, :word AS word, NULL AS missing"
     row.update((await server.sql_query(query, one=1, word="VERSION", timeout=3)).first)
-    server.table("seen").increment("start VERSION")
+    server.log("started VERSION")
 
 
 @sipherd.on_event("registered", "call_started", "call_ended")
@@ -55,12 +55,21 @@ async def message(request):
 """
 
 
+def count_starts(server, version):
+    """Return how often this version's `on_start` handler has run.
+
+    The handlers write to the log. They run at the same moment, and on a busy machine one of them
+    could exceed the 20 ms for which a write to a table waits for the lock.
+    """
+    return server.log.count(f"started {version}")
+
+
 def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
     settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
     settings += MORE.replace("DATABASE", str(tmp_path / "sipherd.db"))
     server = make_server(settings, "sip", POLICY.replace("VERSION", "old")).start()
     workers = len(server.workers())
-    wait_for(lambda: table_value(server, "seen", "start old") == workers)
+    wait_for(lambda: count_starts(server, "old") == workers)
     to = ("127.0.0.1", server.port)
     with Phone("alice", to) as alice, Phone("bob", to) as bob:
         bob.register()
@@ -69,7 +78,7 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
 
         (server.config_path.parent / "policy.py").write_text(POLICY.replace("VERSION", "new"))
         os.kill(server.process.pid, signal.SIGHUP)
-        wait_for(lambda: table_value(server, "seen", "start new") == workers)
+        wait_for(lambda: count_starts(server, "new") == workers)
         alice.send(alice.build_request("MESSAGE", bob.aor))
         row = alice.expect(200, "MESSAGE").get("X-Row")
         assert row == repr({"number": 7, "word": "new", "missing": None})
@@ -87,7 +96,7 @@ import sipherd
 
 @sipherd.on_start
 async def start(server):
-    server.table("seen").increment("start ACKS")
+    server.log("started ACKS")
 
 
 @sipherd.on_every_request(acks=ACKS)
@@ -117,6 +126,6 @@ def test_reload_decides_whether_the_policy_routes_acks(make_server, tmp_path):
         (server.config_path.parent / "policy.py").write_text(ACK_POLICY.replace("ACKS", "False"))
         os.kill(server.process.pid, signal.SIGHUP)
         wait_for(lambda: " reloaded " in server.log)
-        assert table_value(server, "seen", "start False") == len(server.workers())
+        wait_for(lambda: count_starts(server, "False") == len(server.workers()))
         establish_call(alice, bob)
         assert table_value(server, "seen", "ACK") == 1
