@@ -23,6 +23,11 @@ _SHAKEN_POLICY_OID = x509.ObjectIdentifier("2.16.840.1.114569.1.1.1")
 ORIGID = "123e4567-e89b-42d3-a456-426614174000"
 
 
+def pyjwt_key(key: Any, algorithm: str) -> Any:
+    """Return a `cryptography` key in the form that the installed PyJWT expects. Version 2.16 deprecates raw keys."""
+    return jwt.Key.load(key, algorithm) if hasattr(jwt, "Key") else key
+
+
 @dataclass(frozen=True)
 class CertificateWithKey:
     """A certificate with its key, and the intermediates that are published with it."""
@@ -48,7 +53,7 @@ class CertificateWithKey:
         keyword arguments override fields of the JOSE header.
         """
         header = {"ppt": ppt, "typ": "passport", "x5u": url} | header
-        token = jwt.encode(dict(sorted(claims.items())), self.key, "ES256", header)
+        token = jwt.encode(dict(sorted(claims.items())), pyjwt_key(self.key, "ES256"), "ES256", header)
         return f"{token};info=<{url}>;alg=ES256;ppt={ppt}"
 
 

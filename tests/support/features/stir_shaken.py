@@ -13,6 +13,7 @@ from loadtests.machine.shaken_pki import (
     build_shaken_passport_claims,
     issue_ca_certificate,
     issue_signer_certificate,
+    pyjwt_key,
 )
 from proxy.dialog.billing.call_detail import build_cdr
 from workers.testing.fake_worker import Sent
@@ -70,7 +71,7 @@ def write_settings(directory: Path, more: str = "") -> Path:
 def claims_of(identity: str, signer: CertificateWithKey = OUR_SIGNER) -> dict[str, Any]:
     """Verify an Identity value's signature with PyJWT, and return its claims."""
     token = identity.partition(";")[0]
-    return jwt.decode(token, signer.key.public_key(), ["ES256"], {"verify_iat": False})
+    return jwt.decode(token, pyjwt_key(signer.key.public_key(), "ES256"), ["ES256"], {"verify_iat": False})
 
 
 def identities(sent: Sent) -> list[str]:

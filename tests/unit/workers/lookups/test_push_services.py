@@ -21,6 +21,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
+from loadtests.machine.shaken_pki import pyjwt_key
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupRequest
 from workers.lookups import push_services
 from workers.lookups.process import HttpLookupService
@@ -134,7 +135,7 @@ def test_apns_push_for_call(play, keys):
         token = head["authorization"].removeprefix("bearer ")
         assert again["authorization"] == head["authorization"]
         assert jwt.get_unverified_header(token)["kid"] == "ABC123DEFG"
-        claims = jwt.decode(token, keys[0].public_key(), ["ES256"])
+        claims = jwt.decode(token, pyjwt_key(keys[0].public_key(), "ES256"), ["ES256"])
         assert claims["iss"] == "TEAM123456"
         services.base_url_by_provider["apns.dev"] += "/sandbox"
         assert await services.send({**APPLE, "provider": "apns.dev"}) == 200
@@ -248,7 +249,7 @@ def test_apple_team_may_be_configured(tmp_path, keys):
     supported = [services.supports_provider(provider) for provider in ("apns", "apns.dev", "fcm", "other")]
     assert supported == [True, True, False, False]
     token = asyncio.run(services.apns_auth_token.get()).removeprefix("bearer ")
-    assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
+    assert jwt.decode(token, pyjwt_key(keys[0].public_key(), "ES256"), ["ES256"])["iss"] == "TEAM654321"
     asyncio.run(services.client.aclose())
 
 
@@ -357,7 +358,7 @@ def test_fcm_push_for_call(play, keys):
         (_, form), (head, body), _ = fake.requests
         signed = parse_qs(form.decode())["assertion"][0]
         audience = services.google_account["token_uri"]
-        claims = jwt.decode(signed, keys[1].public_key(), ["RS256"], audience=audience)
+        claims = jwt.decode(signed, pyjwt_key(keys[1].public_key(), "RS256"), ["RS256"], audience=audience)
         assert claims["iss"] == "us@example"
         assert claims["exp"] - claims["iat"] == 3_600, "the longest lifetime that Google accepts"
         android = json.loads(body)["message"]["android"]
