@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from vulture import Vulture
+import vulture
+from packaging.version import Version
 
 from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
@@ -30,22 +31,21 @@ USED_ELSEWHERE = {
         "partition_name",
     },
     "dialog fields that are read in place, or only by tests": {
-        "end_reason_text", "identity_headers", "media_summary", "topology_hiding", "trunks",
+        "end_reason_text", "identity_headers", "media_summary", "topology_hiding",
         "caller_cseq_at_last_proxy_request", "callee_cseq_at_last_proxy_request",
         "previous_cseq_offset_to_caller", "previous_cseq_offset_to_callee",
         "address_changes", "unreachable_since", "caller_reason", "callee_reason", "end_requested",
     },
     "fields of the CDR type": {
-        "billed_to", "hung_up", "q850_cause", "setup_time", "siprec",
+        "q850_cause", "siprec",
     },
     "fields that are set by their names": {
-        "last_reinvite", "transferee_reconnect_cseq", "sdp_origins",
-        "timerec",
+        "last_reinvite", "sdp_origins",
     },
     "fields of a tuple that is unpacked or only built": {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
         "modparam_lines", "records_needing_full_write", "subscribe_cseq",
-        "priority_and_row_index", "rejected_calls", "workers_percent",
+        "priority_and_row_index", "workers_percent",
         "has_no_gaps", "known_rows_after_write", "original_name",
     },
     "only tests use them": {
@@ -55,12 +55,17 @@ USED_ELSEWHERE = {
         "from_sockaddr", "SHM_COLUMN_AFTER_HISTOGRAMS", "highest_nonce_count",
         "json_text", "outstanding_query_count", "limiter_count", "read_aor",
         "reclaimed_leaked_slot_count", "sql_parameters_per_refresh", "transaction_and_timer_counts",
-        "retransmission_count", "start_time", "times_opened",
+        "retransmission_count", "start_time",
         "hashes_computed_over_secrets", "set_content_hash", "used_nc_bitmap",
         "versions_by_aor", "via_span", "publish_rows",
         "load_policy",
     },
 }
+if Version(vulture.__version__) < Version("2.18"):
+    USED_ELSEWHERE["fields that are used as keywords or strings, which older versions of Vulture overlook"] = {
+        "billed_to", "hung_up", "rejected_calls", "setup_time", "timerec", "times_opened",
+        "transferee_reconnect_cseq", "trunks",
+    }
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
 USED_BY_INDEX = re.compile(
@@ -78,7 +83,7 @@ def emitted_helpers() -> set[str]:
 
 def unused() -> set[str]:
     """Return the names that Vulture reports as unused or unreachable."""
-    reader = Vulture(ignore_decorators=ENTRIES)
+    reader = vulture.Vulture(ignore_decorators=ENTRIES)
     reader.scavenge([str(ROOT / package) for package in ("converter", "proxy", "workers")])
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
     others += [ROOT / "docs/reference/policy-api.md", ROOT / "docs/policy-first-api.md"]
