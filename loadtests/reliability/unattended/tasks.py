@@ -46,8 +46,9 @@ class EverydayTasks:
         active, standby = self._pair.active, self._pair.standby
         active.run("cd /etc/sipherd; sed -i '1a ON_ACTIVE = 1' routing.py; install -m 750 -g sipherd /dev/null hook")
         standby.run("cd /etc/sipherd; echo 'ON_STANDBY = 1' >>routing.py")
-        if "has an edit" not in _run_json(standby, "cluster apply").get("error", ""):
-            raise ServerFailed("the standby has overwritten the active node's edit")
+        result = _run_json(standby, "cluster apply")
+        if "has an edit" not in result.get("error", ""):
+            raise ServerFailed(f"the standby has not reported the active node's edit: {result}")
         standby.run("sipherd cluster apply --merge; grep ON_ACTIVE /etc/sipherd/routing.py")
         merged = self._read_common_files()
         standby.run(f"cd /etc/sipherd; {_NEW_CERTIFICATE}")
