@@ -55,6 +55,13 @@ def _create_http2_client() -> httpx2.AsyncClient:
     return httpx2.AsyncClient(transport=transport)
 
 
+def _sign_jwt(claims: dict[str, object], key_pem: str, algorithm: str, headers: dict[str, str] | None = None) -> str:
+    """Return a JWT with these claims, signed with a private key."""
+    # PyJWT 2.16 has introduced `Key`, and deprecated passing the PEM text.
+    key = jwt.Key.load(key_pem, algorithm) if hasattr(jwt, "Key") else key_pem
+    return jwt.encode(claims, key, algorithm, headers)
+
+
 class PushAuthToken:
     """Auth token for one push service, renewed when it expires or the service rejects it."""
 
@@ -174,7 +181,7 @@ class PushServiceClient:
     async def _create_apns_token(self, team: str, now: int) -> str:
         """Return the APNs Authorization value: a JWT signed with the configured key."""
         claims = {"iss": team, "iat": now}
-        return "bearer " + jwt.encode(claims, self.apns_signing_key, "ES256", headers={"kid": self.apple_key_id})
+        return "bearer " + _sign_jwt(claims, self.apns_signing_key, "ES256", headers={"kid": self.apple_key_id})
 
     async def _send_fcm(self, push: dict[str, str]) -> int:
         """Send a push through FCM as a data message and return the HTTP status."""
@@ -191,7 +198,7 @@ class PushServiceClient:
         """Fetch an OAuth access token for the Google service account."""
         uri, email = self.google_account["token_uri"], self.google_account["client_email"]
         claims = {"iss": email, "scope": _FCM_OAUTH_SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
-        assertion = jwt.encode(claims, self.google_account["private_key"], "RS256")
+        assertion = _sign_jwt(claims, self.google_account["private_key"], "RS256")
         response = await self.client.post(uri, data={"grant_type": _JWT_BEARER_GRANT_TYPE, "assertion": assertion})
         response.raise_for_status()
         return f"Bearer {response.json()['access_token']}"

@@ -36,12 +36,6 @@ APPLE = {**CALL, "provider": "apns", "param": "TEAM123456.org.example.phone.voip
 GOOGLE = {**CALL, "provider": "fcm", "param": "example-project"}
 
 
-def expect_raw_key_warning(raises: type[Exception] = DeprecationWarning) -> pytest.MarkDecorator:
-    """Mark a test in which the server signs a token as an expected failure with PyJWT 2.16 or later."""
-    reason = "push_services.py passes PyJWT a raw key, which still works but is deprecated, and warnings are errors"
-    return pytest.mark.xfail(hasattr(jwt, "Key"), raises=raises, reason=reason)
-
-
 class FakeService:
     """Fake push service that responds by path and records each request."""
 
@@ -127,7 +121,6 @@ def play(tmp_path: Path, keys) -> Callable[[Scenario], None]:
     return lambda ask: asyncio.run(run(ask))
 
 
-@expect_raw_key_warning()
 def test_apns_push_for_call(play, keys):
     async def ask(services, fake):
         assert services.supports_provider("apns")
@@ -151,7 +144,6 @@ def test_apns_push_for_call(play, keys):
     play(ask)
 
 
-@expect_raw_key_warning()
 def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, play):
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
@@ -192,7 +184,6 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, 
         (GOOGLE, 400, b'{"error":{"message":"Invalid value at message.android.ttl"}}', 400),
     ],
 )
-@expect_raw_key_warning()
 def test_service_response_is_mapped_to_token_status(play, push, status, body, token_status):
     async def ask(services, fake):
         fake.responses["/t"] = (200, b'{"access_token":"abc"}')
@@ -205,7 +196,6 @@ def test_service_response_is_mapped_to_token_status(play, push, status, body, to
 @pytest.mark.parametrize(
     ("push", "rejection"), [(APPLE, (403, b'{"reason":"ExpiredProviderToken"}')), (GOOGLE, (401, b"{}"))]
 )
-@expect_raw_key_warning()
 def test_rejected_auth_token_is_renewed(play, push, rejection):
     async def ask(services, fake):
         refused: set[str] = set()
@@ -253,7 +243,6 @@ def test_auth_token_lifetime_meets_apple_limits():
     assert asyncio.run(credentials.get(rejected_token="old")) == "new", "a late rejection of the previous token"
 
 
-@expect_raw_key_warning()
 def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
     services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
@@ -283,7 +272,6 @@ def test_one_key_enables_only_its_service(context, tmp_path, setting, name, prov
     os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)
 
 
-@expect_raw_key_warning(AssertionError)  # it collects the exceptions
 def test_failed_token_request_is_not_repeated_for_each_push(play):
     async def ask(services, fake):
         fake.responses["/t"] = (400, b'{"error":"invalid_grant"}')
@@ -313,7 +301,6 @@ def test_retry_delay_starts_when_a_slow_token_request_has_failed(monkeypatch):
     assert len(attempts) == 1
 
 
-@expect_raw_key_warning()
 def test_token_renewals_are_limited_when_all_are_rejected(play):
     async def ask(services, fake):
         fake.responses["/3/device/00fc13ad"] = (403, b'{"reason":"InvalidProviderToken"}')
@@ -325,7 +312,6 @@ def test_token_renewals_are_limited_when_all_are_rejected(play):
     play(ask)
 
 
-@expect_raw_key_warning()
 def test_app_of_another_apple_team_is_rejected(play):
     async def ask(services, fake):
         old = {**APPLE, "param": "org.example.phone.voip"}  # pre-RFC format without a team ID
@@ -344,7 +330,6 @@ def test_app_of_another_apple_team_is_rejected(play):
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-@expect_raw_key_warning()
 def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
     async def ask(services, fake):
         services.apple_team_id = "TEAM123456"
@@ -355,7 +340,6 @@ def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
     play(ask)
 
 
-@expect_raw_key_warning()
 def test_malformed_device_token_does_not_affect_other_pushes(play):
     async def ask(services, fake):
         services.apple_team_id = "TEAM123456"
@@ -367,7 +351,6 @@ def test_malformed_device_token_does_not_affect_other_pushes(play):
     play(ask)
 
 
-@expect_raw_key_warning()
 def test_fcm_push_for_call(play, keys):
     async def ask(services, fake):
         fake.responses["/t"] = (200, b'{"access_token":"abc","expires_in":3599}')
@@ -394,7 +377,6 @@ def test_fcm_push_for_call(play, keys):
     play(ask)
 
 
-@expect_raw_key_warning()
 def test_unreachable_service_raises_os_error(play):
     async def ask(services, fake):
         closed_server = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
