@@ -10,7 +10,6 @@ import re
 from pathlib import Path
 
 import vulture
-from packaging.version import Version
 
 from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
@@ -61,11 +60,6 @@ USED_ELSEWHERE = {
         "load_policy",
     },
 }
-if Version(vulture.__version__) < Version("2.18"):
-    USED_ELSEWHERE["fields that are used as keywords or strings, which older versions of Vulture overlook"] = {
-        "billed_to", "hung_up", "rejected_calls", "setup_time", "timerec", "times_opened",
-        "transferee_reconnect_cseq", "trunks",
-    }
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
 USED_BY_INDEX = re.compile(
