@@ -190,6 +190,8 @@ class Planner:
             lost += list_lost_changes(files, theirs, new)
         if not lost:
             return []
+        if common is None and peer.log and any(_has_same_contents(peer.log[-1].files, x.files) for x in self._own.log):
+            common = peer.log[-1]  # each node has stored its own first version, as after an upgrade from 1.2
         if common is None:
             reason = f"node {number} has other files, and no version in common with this node. This would change there:"
             return [

@@ -13,7 +13,7 @@ from proxy.errors import SipherdError
 from tests.support.sizes import sized
 from tests.support.workers.apply_cluster import SimulatedCluster
 from workers.cluster_admin import agent, apply, node_files
-from workers.cluster_admin.history import list_versions
+from workers.cluster_admin.history import list_versions, store_first_version
 from workers.cluster_admin.messages import Request
 
 LAYOUTS = [(2, 2), (1, 2), (2, 3)][: sized(1, full=3)]
@@ -206,6 +206,23 @@ def test_node_without_versions_gets_the_files_only_if_its_own_are_known(cluster)
     change(two, 2)
     with pytest.raises(SipherdError, match="no version in common"):
         cluster.apply()
+
+
+@pytest.mark.parametrize("at", [1, 2])
+@pytest.mark.parametrize("mode", [0o644, 0o640])
+def test_edits_on_both_nodes_can_be_merged_after_each_has_stored_its_own_first_version(tmp_path, at, mode):
+    cluster = SimulatedCluster(tmp_path)
+    one, two = cluster.nodes.values()
+    (two.directory / "routing.py").chmod(mode)  # `cluster join` of 1.2 did not keep the mode
+    two.forget_versions()
+    store_first_version(two.config)
+    change(one, 1)
+    change(two, 2, "SECOND")
+    with pytest.raises(SipherdError, match=r"(?s)has an edit since version 1,.*add --merge"):
+        cluster.apply(at)
+    cluster.apply(at, merge=True)
+    assert cluster.runs(one.read_files())
+    assert {"FIRST = 1", "SECOND = 2"} <= set(one.read_files()["routing.py"][0].splitlines())
 
 
 def test_edit_after_a_crash_is_not_taken_for_the_half_written_version(cluster, monkeypatch):
