@@ -69,7 +69,8 @@ def machine(tmp_path: Path) -> Machine:
 def test_upgrade_keeps_previous_version(machine):
     machine.install("1")
     settings = machine.directory / "etc/sipherd/sipherd.toml"
-    assert '\nruntime_dir = "/var/lib/sipherd"\n' in settings.read_text().replace(str(machine.directory), "")
+    lines = settings.read_text().replace(str(machine.directory), "").splitlines()
+    assert {'runtime_dir = "/var/lib/sipherd"', '# urls = ["sqlite:////var/lib/sipherd/sipherd.db"]'} <= set(lines)
     settings.write_text("# ours\n")
     machine.log.write_text("")
     machine.install("2")

@@ -65,6 +65,12 @@ def test_database_that_was_never_created_is_reported_with_its_remedy(make_server
     wait_for_health(server, HealthStatus.SERVING, "serving")
 
 
+def test_database_in_an_inaccessible_directory_is_reported_with_its_cause(make_server):
+    server = make_server(SETTINGS + USERS.replace("users.db", f"{'x' * 300}/users.db"), "sip")  # fails for root too
+    server.start()
+    wait_for_health(server, HealthStatus.NOT_SYNCED, "users.db cannot be opened: File name too long")
+
+
 def test_unwritable_cdr_file_is_reported_before_the_first_call(make_server):
     dialogs = '[dialog]\nenabled = true\ncdr_file = "spool/cdr.jsonl"\n'
     server = make_server(SETTINGS + USERS + dialogs, "sip", OWN_PASSWORDS)

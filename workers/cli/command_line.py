@@ -433,8 +433,13 @@ COMMANDS.extend(USER_SUBCOMMANDS)
 @register_subcommand("db create", CONFIG_ARGUMENT)
 def db_create(config: Path) -> None:
     """Create missing tables in each database of [storage] urls."""
+    from workers.settings.file_access import sandboxed_database_warnings
+    from workers.settings.sandbox import Sandbox
     from workers.storage import setup
+    from workers.system.systemd_units import SystemdUnits
 
+    for warning in sandboxed_database_warnings(load_database_config(config), Sandbox(SystemdUnits())):
+        print(f"sipherd: warning: {warning}.", file=sys.stderr)
     _run_on_each_database(config, setup.create_tables)
 
 

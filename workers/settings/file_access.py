@@ -28,6 +28,12 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     return warnings + _find_permission_warnings(config.node.runtime_dir, read_files, written_files)
 
 
+def sandboxed_database_warnings(config: Config, sandbox: Sandbox) -> list[str]:
+    """Return a warning for each SQLite database that the service could not write, even if it needs none yet."""
+    warnings = sandbox.find_warnings([], _list_databases(config)) if sandbox.runs(config.path) else ()
+    return [f"[storage] urls: {warning}" for warning in warnings]
+
+
 def _list_read_files(config: Config) -> list[Path]:
     pairs = [file for pair in config.tls.certificate_pairs for file in (pair.certificate, pair.key)]
     ca_files = (config.tls.client_ca, config.tls.server_ca)
@@ -45,9 +51,12 @@ def _list_read_files(config: Config) -> list[Path]:
 
 
 def _list_written_files(config: Config) -> list[Path]:
-    urls = config.storage.sql_urls if config.needs_storage_process else ()
-    databases = [Path(url.removeprefix("sqlite:///")) for url in urls if url.startswith("sqlite:///")]
+    databases = _list_databases(config) if config.needs_storage_process else ()
     return [config.node.runtime_dir, *filter(None, (config.log.file, config.dialog.cdr_file)), *databases]
+
+
+def _list_databases(config: Config) -> list[Path]:
+    return [Path(url.removeprefix("sqlite:///")) for url in config.storage.sql_urls if url.startswith("sqlite:///")]
 
 
 def _find_permission_warnings(runtime_dir: Path, read_files: list[Path], written_files: list[Path]) -> list[str]:

@@ -54,7 +54,7 @@ from workers.storage.policy_sql_pool import PolicySqlPool
 from workers.storage.provisioning import ProvisioningReplicator
 from workers.storage.query_handlers import BUILTIN_QUERIES, FIELD_COUNT_OF_USER_QUERY, StorageQueryHandler
 from workers.storage.row_caches import RowCacheInvalidator
-from workers.storage.setup import sqlite_file
+from workers.storage.setup import describe_missing_sqlite_file
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
@@ -535,9 +535,9 @@ class StorageProcess:
         """Return the current database faults for the health check, as a mapping from fault name to explanation."""
         impairments = {}
         if read_health_indicator(self.process_context.tables.periodic_task_runs, AWAITS_DATABASE_KEY):
-            for file in filter(None, map(sqlite_file, self.process_context.config.storage.sql_urls)):
-                if not file.exists():
-                    impairments["tables"] = f"{file} does not exist: run `sipherd db create`"
+            for url in self.process_context.config.storage.sql_urls:
+                if problem := describe_missing_sqlite_file(url, remedy="run `sipherd db create`"):
+                    impairments["tables"] = problem
         if missing := ", ".join(self.required_table_checker.missing_tables):
             impairments["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
         if self.gateway_loader.load_error and configured_gateway_tables(self.process_context.config).has_tables:

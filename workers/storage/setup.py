@@ -171,8 +171,8 @@ def run_in_db_transaction(url: str, operation: Callable[[Connection], list[str]]
 @contextmanager
 def open_database(url: str) -> Iterator[Engine]:
     """Yield an engine for a command. Raise SipherdError if an SQLite file is missing."""
-    if (file := sqlite_file(url)) and not file.exists():
-        raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
+    if problem := describe_missing_sqlite_file(url, remedy="create it with `sipherd db create`"):
+        raise SipherdError(problem)
     engine = make_engine(make_url(url), timeout_s=_MIGRATION_TIMEOUT_S)
     try:
         yield engine
@@ -193,6 +193,21 @@ def sqlite_file(url: str) -> Path | None:
     """Return the file of an SQLite URL, or None for a database server."""
     parts = make_url(url)
     return Path(parts.database or "") if parts.get_backend_name() == "sqlite" else None
+
+
+def describe_missing_sqlite_file(url: str, remedy: str) -> str:
+    """Return why this process cannot find an SQLite database; "" if it can, or for a database server.
+
+    `remedy` is the advice for a file that does not exist.
+    """
+    if file := sqlite_file(url):
+        try:
+            file.stat()
+        except FileNotFoundError:
+            return f"{file} does not exist: {remedy}"
+        except OSError as error:
+            return f"{file} cannot be opened: {error.strerror}. Check [storage] urls and the directory's permissions"
+    return ""
 
 
 def _ensure_sqlite_file(url: str) -> str:

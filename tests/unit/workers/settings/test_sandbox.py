@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.workers.systemd_root import SystemdRoot
+from workers.settings.file import load_config
+from workers.settings.file_access import sandboxed_database_warnings
 from workers.settings.sandbox import Sandbox
 
 
@@ -35,3 +37,21 @@ def test_only_the_configuration_of_the_unit_is_checked(tmp_path):
     sandbox = Sandbox(SystemdRoot(tmp_path))
     assert sandbox.runs(Path("/etc/sipherd/sipherd.toml"))
     assert not sandbox.runs(tmp_path / "sipherd.toml")
+
+
+@pytest.mark.parametrize(
+    ("storage", "is_service", "is_warned"),
+    [
+        ("", True, True),
+        ("", False, False),
+        ('urls = ["sqlite:///var/sipherd.db"]', True, True),
+        ('urls = ["sqlite:////var/lib/sipherd/sipherd.db"]', True, False),
+        ('urls = ["mysql://sipherd@192.0.2.7/opensips"]', True, False),
+    ],
+)
+def test_database_outside_the_sandbox_is_reported_before_it_is_needed(tmp_path, storage, is_service, is_warned):
+    path = tmp_path / "sipherd.toml"
+    path.write_text(f"[storage]\n{storage}\n")
+    units = SystemdRoot(tmp_path, path if is_service else tmp_path / "other.toml")
+    warnings = sandboxed_database_warnings(load_config(path), Sandbox(units))
+    assert [text.startswith("[storage] urls: ") for text in warnings] == [True] * is_warned
