@@ -20,6 +20,7 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
 from tests.storage.conftest import only_on
+from workers.cli.command_line import run_command
 from workers.settings.sections import Config
 from workers.storage.gateway_tables import describe_invalid_rows
 from workers.storage.setup import (
@@ -263,6 +264,17 @@ def test_sha_256_hash_in_ha1_is_offered_and_accepted(kamailio_url, make_node):
     with Phone("alice", ("127.0.0.1", node.start().port)) as phone:
         credentials = Credentials("alice", "secret")
         assert phone.send_request_with_digest_auth("REGISTER", "", credentials).status == 200
+
+
+def test_advice_for_a_missing_flag_works(kamailio_url, tmp_path):
+    (config := tmp_path / "s.toml").write_text(
+        f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{kamailio_url}"]\n'
+    )
+    command = ["user", "suspend", "alice@example.com", "-c", str(config)]
+    with pytest.raises(SipherdError, match="in Kamailio's database") as caught:
+        run_command(command)
+    execute(kamailio_url, str(caught.value).split("`")[-2])
+    assert not run_command(command)
 
 
 @only_on("sqlite")

@@ -65,7 +65,7 @@ class UserImport(CsvImport):
             )
             for (user, flag), is_set in self._flags.items():
                 if not subscribers.set_user_flag(connection, user, flag, is_set) and is_set:
-                    raise SipherdError(f"table subscriber has no column {flag}: run `sipherd db upgrade`")
+                    raise SipherdError(subscribers.describe_missing_flag(flag))
                 if is_set and flag == "suspended":
                     released.update([user], aliases_of(connection, user))
             return []

@@ -118,8 +118,7 @@ class UserStore(ProvisioningRecordStore[User]):
         user, body = _split_user_id(entry.id), entry.body
         for flag, is_set in body.model_dump(include=set(USER_FLAGS), exclude_unset=True).items():
             if not subscribers.set_user_flag(self.connection, user, flag, is_set) and is_set:
-                reason = f"table subscriber has no column {flag}: run `sipherd db upgrade`, or add it as SMALLINT"
-                raise make_http_409_error((*entry.location_in_batch, flag), reason)
+                raise make_http_409_error((*entry.location_in_batch, flag), subscribers.describe_missing_flag(flag))
         if body.suspended:
             self.changed_records.released_addresses.update([user], aliases_of(self.connection, user))
         if body.end_calls:

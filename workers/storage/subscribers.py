@@ -199,6 +199,14 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[UserAddr
     return addresses
 
 
+def describe_missing_flag(column: str) -> str:
+    """Return the error message for a flag that the table lacks. `sipherd db upgrade` never alters Kamailio's table."""
+    return (
+        f"table subscriber has no column {column}: run `sipherd db upgrade`, "
+        f"or in Kamailio's database `ALTER TABLE subscriber ADD {column} SMALLINT`"
+    )
+
+
 def set_user_flag(connection: Connection, user: UserAddress, column: str, is_set: bool) -> bool:
     """Set or clear a flag such as `suspended`. Return False if the table has no such column."""
     if column not in (find_user(connection, *user) or ()):
