@@ -54,7 +54,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "A failover would not succeed. Run `sipherd ctl cluster_status` on {{ $labels.instance }}."
+          summary: "A failover is at risk. Run `sipherd ctl cluster_status` on {{ $labels.instance }}."
       - alert: SipherdCertificateExpiring
         expr: sipherd_certificate_days_left < 14 and sipherd_certificates > 0
         for: 5m

@@ -39,7 +39,7 @@ def _parse_peer(text: str) -> tuple[int, str]:
 
 @register_subcommand("cluster status", JSON_ARGUMENT, CONFIG_ARGUMENT)
 def cluster_status(as_json: bool, config: Path) -> int:
-    """Show each node's role, and whether a failover would succeed. Exit status 2 if it would not."""
+    """Show each node's role, and whether a failover would succeed. Exit status 2 if there is any problem."""
     from workers.cluster_admin.status import describe_status, read_status
 
     status = read_status(runtime_dir(config))

@@ -39,7 +39,7 @@ class ClusterCommands(CommandGroup):
         is_fast=True,
         fields={
             "ready": "Whether a failover would succeed now.",
-            "problems": "The reasons why it would not.",
+            "problems": "The problems that would prevent or endanger it.",
             "problem_details": "The same reasons, each with its kind, its node (0 for the whole cluster) and its text.",
             "role": "active, standby, maintenance, or unknown for an unreachable node.",
             "version": "The node's sipherd version.",
