@@ -44,7 +44,7 @@ class ApplyOptions:
 
 @dataclass(frozen=True)
 class SharingRules:
-    """What this node's configuration says about the shared files."""
+    """The settings of this node that select the shared files."""
 
     ignore_patterns: Iterable[str] = ()
     key_name: str = ""  # that of the cluster's key
@@ -88,7 +88,7 @@ class Planner:
         self._removable = {name for name in versioned - unshared if not os.path.isabs(name)}
 
     def plan(self, has_skipped_nodes: bool) -> dict[int, Change]:
-        """Return the change for each node. Raise SipherdError with all reasons why the command must not go on."""
+        """Return the change for each node. Raise SipherdError with all reasons for rejecting the command."""
         if self._options.merge:
             self._merge_ignore_patterns()
         own_files = self._read_shared_files(self._own)

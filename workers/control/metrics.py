@@ -500,7 +500,7 @@ class NodePrometheusCollector(Collector):
         readiness: list[tuple[dict[str, str], float]] = (
             [({}, status["failover"]["ready"])] if status.get("failover") else []
         )
-        yield _build_gauge("failover_ready", "1 if a failover would succeed now.", readiness)
+        yield _build_gauge("failover_ready", "1 if no problem would prevent or endanger a failover.", readiness)
         rows = [({"cluster": str(item["status"]["cluster_id"])}, item["status"]) for item in status["clusters"]]
         yield from _build_gauge_families("cluster", _CLUSTER_METRICS, rows)
         peers = [({**label, "node": str(peer["node_id"])}, peer) for label, row in rows for peer in row["peers"]]

@@ -1,4 +1,4 @@
-"""The reasons why a failover would not succeed. Programs decide by a problem's kind and node, never by its text."""
+"""The problems that prevent or endanger a failover. Programs decide by a problem's kind and node, never by its text."""
 
 from __future__ import annotations
 

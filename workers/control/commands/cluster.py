@@ -38,9 +38,9 @@ class ClusterCommands(CommandGroup):
         changes=False,
         is_fast=True,
         fields={
-            "ready": "Whether a failover would succeed now.",
-            "problems": "The problems that would prevent or endanger it.",
-            "problem_details": "The same reasons, each with its kind, its node (0 for the whole cluster) and its text.",
+            "ready": "Whether there is no problem that would prevent or endanger a failover.",
+            "problems": "The text of each such problem.",
+            "problem_details": "Each problem with its kind, its node (0 for the whole cluster) and its text.",
             "role": "active, standby, maintenance, or unknown for an unreachable node.",
             "version": "The node's sipherd version.",
             "has_virtual_ip": "Whether the node has a virtual IP, as of its last report.",
