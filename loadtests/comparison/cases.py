@@ -26,7 +26,7 @@ class BenchmarkCase:
     server_setup_variant: str  # a variant of the set-up, or ""
     load_generator_mode: str  # mode of the load generator, or of `run_tcp_tls_benchmark`
     generator_options: GeneratorOptions
-    goal: float  # the ratio to Kamailio that we aim for; see regression.py
+    goal: float  # the ratio to Kamailio that we aim for; missing it is only reported
     phone_count: int = PHONE_COUNT
 
     @property

@@ -17,7 +17,7 @@ def format_cpu_time_table(results: Sequence[ComparisonResult]) -> str:
     with the minimum and maximum in brackets.
     """
     names = [f"{server['server']}, µs" for server in results[0]["servers"]]
-    lines = [["Set-up", *names, "Ratio", "Goal", "Limit", "Failed operations"]]
+    lines = [["Set-up", *names, "Ratio", "Goal", "Failed operations"]]
     for result in results:
         servers = result["servers"]
         lines.append(
@@ -26,7 +26,6 @@ def format_cpu_time_table(results: Sequence[ComparisonResult]) -> str:
                 *(format_with_range(item["us"], item["us_range"], "{:,.0f}") for item in servers),
                 format_with_range(result["ratio"], result["ratio_range"], "{:.2f}"),
                 f"{result['goal']}" + ("" if result["met"] else ", missed"),
-                f"{result['limit']}" + ("" if result["ratio"] <= result["limit"] else ", **exceeded**"),
                 "; ".join(str(item["failed"]) for item in servers),
             ]
         )

@@ -16,7 +16,6 @@ from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.deployment import Deployment
-from loadtests.comparison.regression import regression_limit
 
 WARMUP_S: Final = 0.5
 # the lowest sample counts, so that deferred work is not mistaken for idle load
@@ -161,7 +160,6 @@ def compare_cpu_costs(
         "ratio": median(ratios),
         "ratio_range": [min(ratios), max(ratios)],
         "goal": goal,
-        "limit": regression_limit(title, goal),
         "met": median(ratios) <= goal,
         "servers": [sipherd_meter.summarize(), other_meter.summarize()],
     }

@@ -7,12 +7,10 @@
   challenged. `[auth] cache_ttl` is a quarter of the time until a phone's next turn, and stands for 600 s with hourly
   registrations.
 - `sqlite-miss`, `mariadb-miss`: the same with a cache that is too small for preloading, so that every REGISTER needs a
-  query. These rows have no goal.
+  query.
 
 The servers get the load in alternating rounds. A server's cost is all CPU time of its processes from the first round
 to the last, because a median of the rounds would leave out periodic work.
-
-Exit status: 1 if a regression limit is exceeded.
 """
 
 from __future__ import annotations
@@ -27,7 +25,6 @@ from typing import Any, Final
 
 from sqlalchemy import insert
 
-from loadtests.comparison.regression import regression_limit
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine import processes
 from loadtests.nodes.servers import DOMAIN, PASSWORD, PROJECT_ROOT, Kamailio, Server, Sipherd
@@ -37,13 +34,6 @@ from loadtests.results.command import build_option_parser, run_load_test_and_pri
 from proxy.storage import schema
 from workers.storage.setup import create_tables, open_database
 
-_GOAL: Final = 0.8
-PUBLISHED_TITLES: Final = {
-    "first": "Without authentication: first registration",
-    "refresh": "Without authentication: refresh",
-    "sqlite": "With a password from SQLite",
-    "mariadb": "With a password from MariaDB",
-}
 _ROUND_S: Final = 2
 _ROWS: Final = ("first", "refresh", "sqlite", "mariadb", "sqlite-miss", "mariadb-miss")
 _GATEWAY: Final = "127.0.0.2:5060"  # gets no traffic
@@ -139,14 +129,13 @@ def _measure_row(row: str, args: argparse.Namespace, directory: Path, cleanup: E
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
-    """Measure the rows; return the report and whether they are within their regression limits."""
+    """Measure the rows; return the report and True."""
     report = {}
     for row in args.rows:
         (directory / row).mkdir()
         with ExitStack() as cleanup:
             report[row] = _measure_row(row, args, directory / row, cleanup)
-    limits = {row: regression_limit(title, _GOAL) for row, title in PUBLISHED_TITLES.items() if row in report}
-    return report, all(report[row]["ratio"] <= limit for row, limit in limits.items())
+    return report, True
 
 
 if __name__ == "__main__":

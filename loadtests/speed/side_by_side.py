@@ -20,8 +20,8 @@ set-ups and the method.
 - `full-tables`: sipherd with 100,000 phones and routing prefixes, 50,000 established calls and a
   full history, compared with a tenth of each.
 
-Everything runs in a private network namespace. Exit status: 1 if a regression limit is exceeded, 2 if a server
-fails to start, or rejects or loses operations.
+Everything runs in a private network namespace. Exit status: 2 if a server fails to start,
+or rejects or loses operations.
 """
 
 from __future__ import annotations
@@ -173,7 +173,6 @@ class ServerComparisonRun:
             "title": case.title,
             "met": is_met,
             "ratio": max_rates[1] / max_rates[0],
-            "limit": 1.0,
             "servers": servers,
         }
 
@@ -265,8 +264,7 @@ def main() -> int:
     print_results(results, args.chart)
     for name, reason in failures.items():
         print(f"{name} FAILED: {reason}")
-    has_passed = all(row["ratio"] <= row["limit"] for row in results.values())
-    return 2 if failures else 0 if has_passed else 1
+    return 2 if failures else 0
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ turn. Noise affects adjacent runs alike, so the median of their ratios resolves 
 when single runs differ by a third. Memory layout changes a server's cost by up to 5 %, so both are
 restarted several times. Work that a server defers beyond its run is not counted. `--rows` selects
 the benchmark cases, which side_by_side.py describes. `--pairs` is the number of runs per version.
-The exit status is 1 if this version costs more.
+The exit status is 1 if a row is slower by more than the layout can explain.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from math import sqrt
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, Final
 
 from loadtests.comparison.cases import ALL_CASES, BenchmarkCase
 from loadtests.comparison.deployment import BenchmarkHelperServices, SipherdDeployment
@@ -27,6 +27,8 @@ from loadtests.comparison.rounds import CpuCostMeter
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
+
+_LAYOUT_NOISE: Final = 0.05
 
 
 def _measure_cpu_of_both_versions(
@@ -53,15 +55,21 @@ def _measure_cpu_of_both_versions(
     return list(zip(meters[0].cpu_us_per_operation, meters[1].cpu_us_per_operation, strict=True))
 
 
-def _summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any]:
+def summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any]:
     """Summarize the CPU times of two sipherd versions, given as (this version, other version) for
     each pair of runs. Return each version's median, and the median ratio with its 95 % confidence
-    interval.
+    interval, and whether this version is slower, faster or unchanged.
     """
     ratios = sorted(current / other for current, other in costs)
     middle, half_width = len(ratios) / 2, 0.98 * sqrt(len(ratios))
     low, high = max(int(middle - half_width), 0), min(int(middle + half_width), len(ratios) - 1)
+    change = "unchanged"
+    if ratios[low] > 1 + _LAYOUT_NOISE:
+        change = "slower"
+    elif ratios[high] < 1 - _LAYOUT_NOISE:
+        change = "faster"
     return {
+        "change": change,
         "us": round(median(current for current, _ in costs), 1),
         "other_us": round(median(other for _, other in costs), 1),
         "ratio": round(median(ratios), 3),
@@ -82,9 +90,9 @@ def compare_cpu_time_of_versions(args: argparse.Namespace, directory: Path) -> t
             path = directory / f"{name}-{start}"
             pairs = _measure_cpu_of_both_versions(ALL_CASES[name], other_root, path, count, args.seconds)
             all_pairs.extend(pairs)
-            print(f"start {start}, {name}: {_summarize_cpu_comparison(pairs)}", file=sys.stderr)
-    report = {mode: _summarize_cpu_comparison(pairs) for mode, pairs in costs.items()}
-    return report, all(row["between"][0] <= 1 for row in report.values())
+            print(f"start {start}, {name}: {summarize_cpu_comparison(pairs)}", file=sys.stderr)
+    report = {mode: summarize_cpu_comparison(pairs) for mode, pairs in costs.items()}
+    return report, all(row["change"] != "slower" for row in report.values())
 
 
 if __name__ == "__main__":

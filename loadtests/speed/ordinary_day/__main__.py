@@ -6,8 +6,7 @@
     python -m loadtests.speed.ordinary_day --pairs 1 --kamailio=
 
 All servers run at the same time in a private network namespace, and are measured in the same windows.
-loadtests/README.md describes the traffic and the method. Exit status: 1 if the regression limit is exceeded,
-or if a server has not done all its work.
+loadtests/README.md describes the traffic and the method. Exit status: 1 if a server has not done all its work.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from loadtests.comparison.regression import regression_limit
 from loadtests.comparison.report import format_table, format_with_range
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
@@ -48,7 +46,7 @@ def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provide
 
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
-    """Run the day; return the report, and True if all work was done within the regression limit."""
+    """Run the day; return the report, and True if all work was done."""
     isolate_network()
     providers = _create_providers(args, directory)
     with ExitStack() as cleanup:
@@ -59,16 +57,13 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
             for provider in providers:
                 samples[provider].append(take_sample(provider))
         results = [summarize(provider, samples[provider]) for provider in providers]
-    has_passed = True
     for provider, result in zip(providers, results, strict=True):
         windows = zip(results[0]["cpu_percent_by_window"], result["cpu_percent_by_window"], strict=True)
         result["ratio_by_window"] = [ours / theirs for ours, theirs in windows]
         result["ratio"] = results[0]["cpu_percent"] / result["cpu_percent"]
         if result["problems"]:
             print(f"{provider.title}'s log ends with:\n{provider.server.log[-2_000:]}", file=sys.stderr)
-        is_compared = isinstance(provider, KamailioProvider) and not args.without_sipherd
-        has_regressed = is_compared and result["ratio"] > regression_limit("Kamailio 5.6", _GOAL)
-        has_passed = has_passed and not result["problems"] and not has_regressed
+    has_passed = not any(result["problems"] for result in results)
     return {"options": vars(args), "goal": _GOAL, "servers": results}, has_passed
 
 

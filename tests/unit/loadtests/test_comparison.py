@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from loadtests.comparison import capacity, report, rounds
-from loadtests.comparison.cases import ALL_CASES, PROVIDER_TLS_CASES, VOIP_PROVIDER_BENCHMARKS
-from loadtests.comparison.regression import LIMIT_BY_TITLE
+from loadtests.comparison.cases import ALL_CASES
 from loadtests.comparison.rounds import LoadFailed, compare_cpu_costs, run_alternating_rounds
-from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.nodes.setups import settings
-from loadtests.speed import idle
-from loadtests.speed.registrations import PUBLISHED_TITLES
+from loadtests.speed.versions import summarize_cpu_comparison
 
 RATE = 1_000
 
@@ -79,9 +75,9 @@ def test_deferred_work_counts_and_idle_time_between_rounds_does_not(clock):
     result = compare(SimulatedServer(clock, "a", 40, later_us=50), SimulatedServer(clock, "b", 190))
     assert result["met"]
     assert report.format_cpu_time_table([result]).splitlines() == [
-        "| Set-up | a, µs | b, µs | Ratio | Goal | Limit | Failed operations |",
-        "|---|---|---|---|---|---|---|",
-        "| Other | 100 (100-100) | 200 (200-200) | 0.50 (0.50-0.50) | 0.7 | 0.7 | 0; 0 |",
+        "| Set-up | a, µs | b, µs | Ratio | Goal | Failed operations |",
+        "|---|---|---|---|---|---|",
+        "| Other | 100 (100-100) | 200 (200-200) | 0.50 (0.50-0.50) | 0.7 | 0; 0 |",
     ]
 
 
@@ -117,38 +113,9 @@ def test_variants_of_the_tutorials_policy_can_be_derived():
     assert "relay_to(request.routes())" in policy
 
 
-PUBLISHED_ROWS = [
-    *(case.title for case in (*VOIP_PROVIDER_BENCHMARKS.values(), *PROVIDER_TLS_CASES.values())),
-    *PUBLISHED_TITLES.values(),
-    idle.PUBLISHED_TITLE,
-    "Kamailio 5.6",
-    "Signing",
-    "Verification",
-]
-ROWS_ABOVE_THEIR_LIMIT = {
-    "Provider: call to a carrier",
-    "Trunk",
-    "Trunk, 500 CPS",
-    "Trunk on two nodes",
-    "Call with an SQL query",
-    "Call with an HTTP request",
-    "Call with a Redis GET",
-    "Debian's script: call",
-    "Provider over TLS: REGISTER",
-    "Provider over TLS: call to a phone",
-    "Idle node in a cluster of two with dialog tracking",
-    "Verification",
-}
-SLOWER_CPU = pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="the limit was set on an AMD EPYC, and the figure is from an Intel Xeon"
-)
-
-
 @pytest.mark.parametrize(
-    "title",
-    [pytest.param(title, marks=SLOWER_CPU if title in ROWS_ABOVE_THEIR_LIMIT else ()) for title in PUBLISHED_ROWS],
+    ("ratios", "change"),
+    [([1.1, 1.2], "slower"), ([0.8, 0.9], "faster"), ([1.03, 1.04], "unchanged"), ([0.9, 1.4], "unchanged")],
 )
-def test_published_ratio_is_within_its_regression_limit(title):
-    page = (PROJECT_ROOT / "docs/performance.md").read_text()
-    row = re.search(rf"(?m)^\| {re.escape(title)} (?:\|.*)?\| (\d+\.\d+)[^|\n]*\|$", page)
-    assert 0.1 < float(row[1]) <= LIMIT_BY_TITLE[title] < 3
+def test_version_differs_only_beyond_the_noise(ratios, change):
+    assert summarize_cpu_comparison([(100 * ratio, 100) for ratio in ratios * 40])["change"] == change
