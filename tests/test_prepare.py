@@ -20,7 +20,7 @@ def clone(tmp_path):
 
 
 def run_prepared(clone, commands):
-    command = ["bash", "-euc", f"source .ci/prepare; {commands}"]
+    command = ["bash", "-euc", f"unset SIPHERD_LOCKED; source .ci/prepare; {commands}"]
     return subprocess.run(command, cwd=clone, capture_output=True, text=True, check=False)
 
 
@@ -49,3 +49,17 @@ def test_environment_is_created_again_only_if_the_clone_has_moved(clone, is_move
         clone = clone.rename(clone.with_name("projects"))
     result = run_prepared(clone, 'say() { echo "$1"; exit; }; need_sipherd ""')
     assert result.stdout.startswith("Creating a virtual environment") == is_moved
+
+
+def test_release_replaces_the_newest_versions_with_the_locked_ones_once(clone):
+    for name, text in ((".venv/bin/python", '#!/bin/sh\necho "$*"\n'), ("requirements/test.txt", "pytest==9\n")):
+        (clone / name).parent.mkdir(parents=True)
+        (clone / name).write_text(text)
+        (clone / name).chmod(0o755)
+
+    def install(variable):
+        return run_prepared(clone, f'{variable}\nfix_shebang() {{ :; }}; need_sipherd "[test]" --pure').stdout
+
+    assert "install --no-compile --no-build-isolation" in install("")
+    assert "--constraint requirements/test.txt --no-build-isolation" in install("SIPHERD_LOCKED=1")
+    assert install("SIPHERD_LOCKED=1") == install("") == ""

@@ -1,4 +1,4 @@
-"""`.ci/gate` lets a release pass only after every slow check has passed with the same product code."""
+"""`.ci/gate` lets a release pass only after every slow check has passed with the same inputs."""
 
 import shutil
 import subprocess
@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-GATES = ["debian-13", "full", "lowest-dependencies", "newest-python", "rtpengines", "sanitizers", "seeds", "upgrades"]
+GATES = ["upgrades", "seeds", "rtpengines", "lowest-dependencies", "sanitizers", "debian-13", "newest-python"]
+PLATFORM_GATES = ["lowest-dependencies", "debian-13", "newest-python"]
 
 
 class Checkout:
@@ -18,8 +19,10 @@ class Checkout:
         (root / ".ci").mkdir()
         for name in (".ci/gate", ".ci/prepare"):
             shutil.copy(ROOT / name, root / name)
+        with (root / ".ci/prepare").open("a") as prepare:
+            prepare.write("need_sipherd() { :; }; need_modules() { :; }\n")
         for name in (".ci/chroot", ".ci/dependencies", ".ci/rtpengines", ".ci/seeds", ".ci/upgrades", "test"):
-            (root / name).write_text('#!/bin/sh\necho "$SIPHERD_FULL $0 $*" >>log\n. ./during-check\n')
+            (root / name).write_text('#!/bin/sh\necho "$SIPHERD_LOCKED $0 $*" >>log\n. ./during-check\n')
             (root / name).chmod(0o755)
         (root / "during-check").write_text("true")
         self.run("git", "init")
@@ -50,22 +53,26 @@ def checkout(tmp_path):
     return Checkout(tmp_path)
 
 
-def test_checks_may_run_separately_and_each_runs_once(checkout):
+def all_but(*names):
+    return [name for name in GATES if name not in names]
+
+
+def test_checks_may_run_separately_and_each_runs_once_with_locked_versions(checkout):
     assert checkout.list_missing() == GATES
     assert checkout.run(".ci/gate", "debian-13").returncode == 0
-    assert checkout.list_missing() == GATES[1:]
-    assert checkout.run(".ci/gate").returncode == 0
+    assert checkout.list_missing() == all_but("debian-13")
+    for _ in range(2):
+        assert checkout.run(".ci/gate").returncode == 0
     assert checkout.list_missing() == []
-    product_hash = (checkout.root / ".ci/passed/seeds").read_text().split()[2]
+    seeds_hash = (checkout.root / ".ci/passed/seeds").read_text().split()[1]
     assert [line.strip() for line in (checkout.root / "log").read_text().splitlines()] == [
-        ".ci/chroot",
-        "1 ./test",
-        ".ci/dependencies python3.11 lowest",
-        ".ci/dependencies python3.15 highest",
-        ".ci/rtpengines",
-        "./test --debug",
-        f".ci/seeds {product_hash}",
-        ".ci/upgrades",
+        "1 .ci/chroot",
+        "1 .ci/upgrades",
+        f"1 .ci/seeds {seeds_hash}",
+        "1 .ci/rtpengines",
+        "1 .ci/dependencies python3.11 lowest --cases=1 tests/unit tests/storage",
+        "1 ./test --debug",
+        "1 .ci/dependencies python3.15 highest",
     ]
 
 
@@ -73,10 +80,16 @@ def test_checks_may_run_separately_and_each_runs_once(checkout):
     ("name", "missing"),
     [
         *[(name, []) for name in ("CHANGELOG.md", "workers/system/version.py", "conf/container/kubernetes.yaml")],
-        *[(name, GATES) for name in ("proxy/core.py", "requirements/a.txt", "conf/routing.py")],
+        *[(name, []) for name in ("tests/e2e/test_media.py", "requirements/release.txt")],
+        *[(name, GATES) for name in ("proxy/features/media/hooks.py", "proxy/sip/sdp.py", "workers/udp/media.py")],
+        *[(name, PLATFORM_GATES) for name in ("converter/script/index.py", "workers/cluster_admin/plan.py")],
+        ("proxy/core.py", all_but("rtpengines")),
+        ("requirements/runtime.txt", all_but("seeds", "rtpengines")),
+        ("conf/routing.py", ["seeds", *PLATFORM_GATES]),
+        ("package", ["debian-13"]),
     ],
 )
-def test_only_a_change_of_the_product_voids_the_records(checkout, name, missing):
+def test_change_voids_only_the_checks_that_it_can_affect(checkout, name, missing):
     checkout.run(".ci/gate")
     checkout.commit(name, "second")
     assert checkout.list_missing() == missing
@@ -89,18 +102,18 @@ def test_committed_records_hold_in_another_clone(checkout, tmp_path_factory):
     checkout.run("git", "clone", ".", clone)
     (clone / "during-check").write_text("true")
     checkout.root = clone
-    assert checkout.list_missing() == GATES[1:]
-    assert checkout.run(".ci/gate", "debian-13", "full").returncode == 0
-    assert checkout.list_missing() == GATES[2:]
+    assert checkout.list_missing() == all_but("debian-13")
+    assert checkout.run(".ci/gate", "debian-13", "seeds").returncode == 0
+    assert checkout.list_missing() == all_but("debian-13", "seeds")
 
 
 @pytest.mark.parametrize("script", ["false", "echo second >proxy/core.py"])
-def test_check_that_fails_or_sees_other_code_loses_its_record(checkout, script):
+def test_check_that_fails_or_sees_other_code_loses_its_record_and_ends_the_run(checkout, script):
     checkout.run(".ci/gate")
     (checkout.root / "during-check").write_text(script)
-    assert checkout.run(".ci/gate", "full").returncode == 1
+    assert checkout.run(".ci/gate", "seeds", "upgrades").returncode == 1
     checkout.run("git", "checkout", ".")
-    assert checkout.list_missing() == ["full"]
+    assert checkout.list_missing() == ["seeds"]
 
 
 def test_uncommitted_code_is_neither_checked_nor_released(checkout):
