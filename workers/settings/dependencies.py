@@ -116,7 +116,8 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     SCRIPT_TABLE: {NOTHING: "seconds capacity"},
     "media": {
         NOTHING: "rtpengine table",
-        _sibling("rtpengine", "table"): "when_unavailable music move_calls move_timeout move_rate handover",
+        _sibling("rtpengine", "table"): """when_unavailable music move_calls move_timeout move_rate handover
+            strict_source""",
     },
     "cluster": {
         NOTHING: """bind id peers contents seed tags homes key_file peer_keys insecure provisioned from_database beat_ms

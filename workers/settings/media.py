@@ -1,8 +1,8 @@
 """The `[media]` section: the media relays (rtpengine) that calls can be anchored on."""
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, Self
 
-from pydantic import BeforeValidator, Field, StrictBool, StrictInt, StrictStr
+from pydantic import BeforeValidator, Field, StrictBool, StrictInt, StrictStr, model_validator
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.host_values import expand_variables
@@ -74,8 +74,18 @@ class MediaSettings(SettingsSection):
     """Let rtpengine follow a party whose RTP comes from a new address (`media-handover`), as after NAT rebinding.
     Anyone who sends RTP to a call's port can then take its audio over.
     """
+    strict_source: Annotated[StrictBool, RELOADABLE] = False
+    """Let rtpengine drop RTP from any address but the one that it has learned for a party (`strict-source`), so that
+    others cannot inject audio. After NAT rebinding, a call is then silent in both directions until its next re-INVITE.
+    """
     music: Annotated[StrictStr, Field(examples=["/var/lib/rtpengine/waiting.wav"]), RELOADABLE] = ""
     """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg reads."""
 
     table: Annotated[Literal["", "rtpengine"], RELOADABLE] = ""
     """Load additional rtpengine instances from this database table."""
+
+    @model_validator(mode="after")
+    def _reject_strict_source_with_handover(self) -> Self:
+        if self.strict_source and self.handover:
+            raise ValueError("cannot have both strict_source and handover, which accepts RTP from any address")
+        return self

@@ -138,6 +138,7 @@ class MediaRelayListUpdater:
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
         install_media_anchoring(worker, self._media_anchoring_feature)
         self._media_anchoring_feature.allows_handover = process_context.config.media.handover
+        self._media_anchoring_feature.has_strict_source = process_context.config.media.strict_source
         if Legs in worker.features:
             _enable_moves(process_context, worker, self._media_anchoring_feature)
 

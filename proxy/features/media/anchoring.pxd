@@ -17,7 +17,7 @@ cdef class MediaAnchor:
     cdef readonly MediaRelayClient relay_client
     cdef readonly set session_ids_being_deleted, relays_with_playback_error
     cdef public str music_on_hold_path
-    cdef public bint allows_handover
+    cdef public bint allows_handover, has_strict_source
     cdef public object mover
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)

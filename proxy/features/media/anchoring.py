@@ -68,6 +68,7 @@ class MediaAnchor:
         # relays whose playback failure has been logged
         self.relays_with_playback_error: set[str] = set()
         self.allows_handover = False
+        self.has_strict_source = False
         self.mover = Mover()
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
@@ -75,6 +76,7 @@ class MediaAnchor:
         if is_media_anchored(dialog) and load_media_session(dialog).sdp_by_tag:
             return True  # the policy runs again (rule R22), and a party already has this session's addresses
         session.allows_handover = "yes" if self.allows_handover else ""
+        session.has_strict_source = "yes" if self.has_strict_source else ""
         return bool(dialog.update(_put_media_session, session.encode()))
 
     def reload_dialog(self, dialog: Dialog) -> Dialog | None:

@@ -97,7 +97,9 @@ class RelayLeg:
         """
         profile = self.media_profile(dialog, session, sdp)
         keeps_ports = self.link is not None or session.relay_call_id_suffix != ""
-        options = relay_options(profile, keeps_ports, bool(session.allows_handover), self.link is not None)
+        options = relay_options(
+            profile, keeps_ports, bool(session.allows_handover), bool(session.has_strict_source), self.link is not None
+        )
         command: dict[str, BencodeValue] = {ENCODED_PAIRS: options}
         command["command"] = b"answer" if is_answer else b"offer"
         command["call-id"] = call_id_at_media_relay(dialog, session.relay_call_id_suffix)

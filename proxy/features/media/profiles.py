@@ -83,7 +83,9 @@ def default_profile(sip_transport: int, offer: bytes) -> MediaProfile:
 
 
 @cache
-def relay_options(profile: MediaProfile, keeps_ports: bool, allows_handover: bool, is_bridged: bool) -> bytes:
+def relay_options(
+    profile: MediaProfile, keeps_ports: bool, allows_handover: bool, has_strict_source: bool, is_bridged: bool
+) -> bytes:
     """Return the encoded rtpengine options for an SDP whose receiver has `profile`."""
     # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
     options: dict[str, BencodeValue] = {"ICE": "force" if profile.uses_ice else "remove", "SDES": ["pad"]}
@@ -100,8 +102,12 @@ def relay_options(profile: MediaProfile, keeps_ports: bool, allows_handover: boo
             options["DTLS"] = "off"
     # A party keeps its port when its peer changes, and another DTLS port would need another handshake.
     flags = ["port-latching"] if keeps_ports or (profile.protocol and profile.uses_dtls) else []
-    if flags or allows_handover:
-        options["flags"] = flags + ["media-handover"] * allows_handover
+    if allows_handover:
+        flags.append("media-handover")
+    if has_strict_source:
+        flags.append("strict-source")
+    if flags:
+        options["flags"] = flags
     # The address in a party's SDP wins over other senders, such as a party of a call from before the relay's restart.
     if not (allows_handover or is_bridged):
         options["endpoint-learning"] = ["heuristic"]

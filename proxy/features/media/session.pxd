@@ -18,7 +18,7 @@ cdef class MediaSession:
     cdef public str relay_name, relay_call_id_suffix, previous_relay, relay_set_number
     cdef public str caller_media_profile, callee_profile_guesses
     cdef public str callee_media_profile, relay_interface_names, codecs, is_recorded
-    cdef public str recording_files, allows_handover
+    cdef public str recording_files, allows_handover, has_strict_source
     cdef public bytes offerer_tag, answerer_tag, rollback_sdp, branches, separate_link_tag
     cdef public dict sdp_by_tag
     @cython.locals(pairs=BytesBuilder, without_sdp=Py_ssize_t, tag=bytes, party_sdp=PartySdp, text=bytes,

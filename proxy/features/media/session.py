@@ -36,6 +36,7 @@ _RARE_STR_FIELDS: Final = {
     b"codecs": "codecs",
     b"records": "is_recorded",
     b"handover": "allows_handover",
+    b"strict": "has_strict_source",
     b"recording": "recording_files",
 }
 _RARE_BYTES_FIELDS: Final = {
@@ -93,6 +94,7 @@ class MediaSession:
         self.codecs = ""  # the only codecs offered to the callee, space-separated
         self.is_recorded = ""  # "yes": the relay records the call
         self.allows_handover = ""  # "yes": the relay follows a party whose RTP comes from a new address
+        self.has_strict_source = ""  # "yes": the relay drops RTP from any address but the one that it has learned
         self.recording_files = ""  # the recording files, space-separated
         self.offerer_tag = b""  # tag of the party that made the last offer
         self.answerer_tag = b""  # tag of the party that answered it; b"": no answer yet
@@ -118,6 +120,7 @@ class MediaSession:
         _append_text_pair_if_set(pairs, b"codecs", self.codecs)
         _append_text_pair_if_set(pairs, b"records", self.is_recorded)
         _append_text_pair_if_set(pairs, b"handover", self.allows_handover)
+        _append_text_pair_if_set(pairs, b"strict", self.has_strict_source)
         _append_text_pair_if_set(pairs, b"recording", self.recording_files)
         _append_bytes_pair_if_set(pairs, b"offerer", self.offerer_tag)
         _append_bytes_pair_if_set(pairs, b"answerer", self.answerer_tag)

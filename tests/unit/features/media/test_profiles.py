@@ -16,7 +16,7 @@ def audio(protocol: str, attributes: str = "", port: int = 4000) -> bytes:
 
 
 def text_options(profile):
-    options = bencode_loads(b"d%be" % relay_options(profile, False, False, False))
+    options = bencode_loads(b"d%be" % relay_options(profile, False, False, False, False))
     return {name.decode(): value.decode() for name, value in options.items() if isinstance(value, bytes)}
 
 

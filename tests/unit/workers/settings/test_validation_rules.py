@@ -209,6 +209,8 @@ RULES = [
      "[registrar]\nmax_expires = 3600"),
     ('[resolver]\nnameservers = ["192.0.2.1", "192.0.2.2:5353"]', "all listen on the same port",
      '[resolver]\nnameservers = ["192.0.2.1:5353", "192.0.2.2:5353"]'),
+    ("[media]\nhandover = true\nstrict_source = true", "cannot have both strict_source and handover",
+     "[media]\nstrict_source = true"),
     ("[ratelimit]\nwindow_size = 1\nslot_period = 1000", "multiple of slot_period, with at",
      "[ratelimit]\nwindow_size = 1\nslot_period = 500"),
     ("[ratelimit]\nwindow_size = 1\nslot_period = 300", "multiple of slot_period, with at",
