@@ -27,6 +27,7 @@ _AUDIO_MEASURES: Final = {
     "idle_seconds": "none in the last {} s",
 }
 _LOCAL_CAUSES: Final = ("media_relay", "forbidden_target")
+_CALLEE_CAUSES: Final = ("busy", "declined", "no_answer")
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # the JSON may come from another node
 
 
@@ -54,6 +55,15 @@ def list_uncontacted_gateways(event: HistoryEvent) -> list[str]:
     try:
         attempts = orjson.loads(event.failed_attempts or b"[]")
         return [str(x.get("gateway")) for x in attempts if "code" not in x and x["cause"] in _LOCAL_CAUSES]
+    except _MALFORMED:
+        return []
+
+
+def list_failed_gateways(event: HistoryEvent) -> list[str]:
+    """Return the gateways whose attempts failed for another cause than a busy or absent callee."""
+    try:
+        attempts = orjson.loads(event.failed_attempts or b"[]")
+        return [str(x["gateway"]) for x in attempts if "gateway" in x and x.get("cause") not in _CALLEE_CAUSES]
     except _MALFORMED:
         return []
 

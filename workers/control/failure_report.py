@@ -11,7 +11,7 @@ from proxy.dialog.billing.default_cause import default_cause
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.limits.causes import CAUSES, remedy_for
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
-from workers.control.call_text import list_failed_attempts, list_uncontacted_gateways
+from workers.control.call_text import list_failed_attempts, list_failed_gateways, list_uncontacted_gateways
 from workers.control.commands.command import bytes_to_json_safe_str
 from workers.control.commands.history import describe_history_event
 from workers.control.event_text import format_clock_time
@@ -98,7 +98,7 @@ class FailureReport:
 
     def render(self) -> str:
         """Render the failures of the last 24 hours, one row per cause and the latest first; "" if there are none."""
-        unnoticed = (call for call in self._gateway_calls if call.failed_attempts)
+        unnoticed = (call for call in self._gateway_calls if list_failed_gateways(call))
         groups: dict[_Group, list[HistoryEvent]] = {}
         for event in self._newest_first([*self._failures, *unnoticed], _DAY_MS):
             groups.setdefault(_find_group(event), []).append(event)
@@ -152,8 +152,9 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     if event.kind != EventKind.CALL:
         return []
     if event.category == EventCategory.GATEWAY_CALLS:
-        uncontacted = list_uncontacted_gateways(event)
-        return [name for name in event.gateways.split()[:-1] if bytes_to_json_safe_str(name) not in uncontacted]
+        failed = {name for name, _ in list_failed_attempts(event)}
+        excused = {*list_uncontacted_gateways(event), *failed.difference(list_failed_gateways(event))}
+        return [name for name in event.gateways.split()[:-1] if bytes_to_json_safe_str(name) not in excused]
     return event.gateways.split() if event.rejected_by.startswith(REJECTED_BY_GATEWAY) else []
 
 

@@ -580,3 +580,18 @@ def test_command_and_page_show_a_rejection_after_which_another_gateway_answered(
     assert [rejection in each["event"] for each in events] == [True, True, True, False]
     assert [visible_text(page(context, q=query)).count(rejection) for query in ("north", "")] == [3, 2]
     assert 'north rejected the last 3 calls: 503 "<Full>"' in visible_text(page(context))
+
+
+@pytest.mark.parametrize(
+    ("gateways", "attempts"),
+    [
+        (b"north", b'[{"destination":"192.0.2.2:5060","code":302,"cause":"redirected"}]'),
+        (b"box", b'[{"destination":"192.0.2.2:5060","cause":"no_answer"}]'),
+        (b"north box", b'[{"gateway":"north","code":486,"cause":"busy"}]'),
+    ],
+)
+def test_forwarded_call_that_is_answered_is_no_failure(context, timekeeper, gateways, attempts):
+    answered = CALL._replace(code=200, gateways=gateways, number=b"1", failed_attempts=attempts)
+    for number in range(3):
+        timekeeper.record_event(answered._replace(call_id=b"%d" % number))
+    assert not re.search("Recent failures|rejected the last", visible_text(page(context)))
