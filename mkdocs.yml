@@ -68,6 +68,7 @@ nav:
   - Calls:
       - Dialog tracking: dialogs.md
       - Billing and CDRs: billing.md
+      - Call forwarding: forwarding.md
       - Call transfer: transfers.md
       - Parking and pickup: parking.md
       - Call recording: recording.md

@@ -81,6 +81,7 @@ REASON_PHRASES: Final[dict[int, bytes]] = {
     421: b"Extension Required",
     423: b"Interval Too Brief",
     430: b"Flow Failed",
+    433: b"Anonymity Disallowed",
     440: b"Max-Breadth Exceeded",
     480: b"Temporarily Unavailable",
     481: b"Call/Transaction Does Not Exist",

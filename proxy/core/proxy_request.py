@@ -70,7 +70,7 @@ class ProxyRequest(ServerRequest):
 
         For a new call, the To and Resource-Priority headers count only if the request comes from a
         gateway or a trusted address. Otherwise any caller could set them to bypass the limits from
-        which emergency calls are exempt.
+        which emergency calls are exempt. They do not count once a user has forwarded the call.
         """
         return self._is_emergency()
 
@@ -83,7 +83,7 @@ class ProxyRequest(ServerRequest):
             return False
         if self.in_dialog or matcher.has_emergency_request_uri(message):
             return True
-        return is_trusted_address(self.worker, self.source)
+        return self.forwarded_by is None and is_trusted_address(self.worker, self.source)
 
     @property
     def is_from_us(self) -> bool:

@@ -23,6 +23,7 @@ def build_call_report(call: Call, outcome: Outcome, sources: Mapping[str, Sequen
             for each in outcome.lines
         ],
         "attempts": [_report_attempt(attempt) for attempt in outcome.attempts],
+        "forwards": outcome.forwards,
         "skipped": outcome.skipped,
         "status": outcome.status,
         "reason": outcome.reason,
@@ -61,6 +62,7 @@ def format_call_report(report: Mapping[str, Any]) -> Iterator[str]:
     sections = {
         "Policy lines": [*_format_policy_lines(report["lines"])],
         "Destinations, in failover order": [*_format_attempts(report)],
+        "Forwards": [_format_forward(forward) for forward in report["forwards"]],
         "Recording": [f"by SIPREC to {report['recorders']}, from the answer on"] if "recorders" in report else [],
         "Skipped": [f"{name}: {reason}" for name, reason in report["skipped"].items()],
         "Not run": report["not_run"],
@@ -85,6 +87,11 @@ def _format_result(report: Mapping[str, Any]) -> str:
     return texts.get(report["result"], response)
 
 
+def _format_forward(forward: Mapping[str, Any]) -> str:
+    text = f"{forward['user']} to {forward['target']} ({forward['reason']})"
+    return f"{text}, which ends with {forward['code']}" if "code" in forward else text
+
+
 def _format_policy_lines(lines: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     labels = [f"{Path(line['file']).name}:{line['line']}" for line in lines]
     width, failed_steps = max(map(len, labels), default=0), 0
@@ -99,7 +106,8 @@ def _format_attempts(report: Mapping[str, Any]) -> Iterator[str]:
     for attempt in report["attempts"]:
         peers = ", ".join(name for name in attempt["balanced"] if name not in (attempt["name"], *report["skipped"]))
         address = "" if attempt["address"] in attempt["uri"] else f"at {attempt['address']}"
-        notes = ", ".join(filter(None, (address, attempt["origin"], peers and f"balanced with {peers}")))
+        payer = attempt["forwarded_by"] and f"billed to {attempt['forwarded_by']}"
+        notes = ", ".join(filter(None, (address, attempt["origin"], peers and f"balanced with {peers}", payer)))
         yield f"{attempt['step']}. {attempt['name']}  {attempt['uri']}" + f"  ({notes})" * bool(notes)
     if report["attempts"] and report["status"]:
         yield f"If all fail, the caller gets {report['status']} {report['reason']}."

@@ -9,8 +9,12 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+import orjson
+
 from proxy.core.branch import Branch
+from proxy.dialog.billing.call_detail import format_forwards
 from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.encoding.optional_fields import FORWARDS_FIELD
 from proxy.dialog.feature_state.recording import load_recording
 from proxy.errors import SipherdError
 from proxy.features.policy_tools.services import PolicyServices
@@ -43,6 +47,8 @@ class Attempt(NamedTuple):
     """The gateway set or routing rule."""
     balanced: tuple[str, ...] = ()
     """The gateways that could as well have this position."""
+    forwarded_by: str = ""
+    """The user who has forwarded the call to this destination, and pays for it."""
 
 
 class PolicyLine(NamedTuple):
@@ -68,6 +74,8 @@ class Outcome:
     recorders: str = ""
     """The gateway set that would record the call."""
     account: str = ""
+    forwards: list[dict[str, Any]] = field(default_factory=list)
+    """As in the CDR."""
     error: str = ""
     withheld: list[str] = field(default_factory=list)
     is_undetermined: bool = False
@@ -152,7 +160,8 @@ class _Simulation:
                 invite, target = parse(data), transaction.transaction_user.target
                 if target not in self._targets:  # else it is a further address of the same host name
                     self._targets.append(target)
-                    attempts.append(self._describe_attempt(invite, target, address))
+                    attempt = self._describe_attempt(invite, target, address)
+                    attempts.append(attempt._replace(forwarded_by=self._find_forwarding_user()))
                 status = (480, b"Temporarily Unavailable") if target.aor else (503, b"Service Unavailable")
                 failures.append((build_response(invite, *status, b"callee"), address, listener))
             elif data.startswith(b"SIP/2.0 ") and not data.startswith(b"SIP/2.0 1"):
@@ -160,6 +169,11 @@ class _Simulation:
         self._step = attempts[-1].step if attempts else 0
         for failure in failures:
             sandbox.loop.proxy_core.receive(*failure)
+
+    def _find_forwarding_user(self) -> str:
+        request = self._sandbox.request
+        user = None if request is None else request.forwarded_by
+        return "" if user is None else user.aor.decode(errors="replace")
 
     def _list_gateway_branches(self) -> list[tuple[Target, bytes]]:
         request = self._sandbox.request
@@ -200,8 +214,10 @@ class _Simulation:
         outcome.error = sandbox.log.find_error() or outcome.error or sandbox.error_at_start
         if request is not None:
             outcome.account = (request.forwarding.authenticated_caller or b"").decode(errors="replace")
-            if request.forwarding.dialog is not None and (recording := load_recording(request.forwarding.dialog)):
-                outcome.recorders = recording.gateway_set.decode()
+            if (dialog := request.forwarding.dialog) is not None:
+                outcome.forwards = orjson.loads(format_forwards(dialog.get_optional_field(FORWARDS_FIELD)))
+                if recording := load_recording(dialog):
+                    outcome.recorders = recording.gateway_set.decode()
             if not outcome.attempts and (request.failure_cause or request.rejected_by):
                 cause = CAUSES.get(request.failure_cause or default_cause(request.rejected_by, outcome.status))
                 outcome.cause = "" if cause is None else cause.text

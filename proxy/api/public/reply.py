@@ -208,7 +208,7 @@ class Reply(Response):
 @cython.freelist(8)
 @cython.cclass
 class RelayResult:
-    """The result of `relay`, `relay_to`, `follow_redirect` or `send_request`.
+    """The result of `relay`, `relay_to`, `forward`, `follow_redirect` or `send_request`.
 
     Awaiting it waits for the final response and returns the same object.
 

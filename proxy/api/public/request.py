@@ -60,6 +60,7 @@ from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.recording.operations import DEFAULT_MAX_GAP_S, RecordingOptions, record_to
+from proxy.features.redirect.call_forwarding import start_forward
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
@@ -497,15 +498,49 @@ class Request(RequestEditor):
         if fork is not None and not fork.open_branch_count:
             fork.first_branch_index_for_best_response = len(fork.branches)
 
+    def forward(
+        self, number: str, *, by: User, reason: str = "unconditional", max_forwards: int = 5
+    ) -> Awaitable[RelayResult]:
+        """Forward a call to another number on behalf of a user, who pays for it.
+
+        The request gets a Diversion header and enters its handler again, as a call that this user places. There,
+        `authorize` and `transferred_by` return the user, so that the user's barring and limits apply. If the
+        forwarded call fails, the request gets its Request-URI, headers, payer and dialog profiles back.
+
+        Args:
+            number: The number or user name, as `by` would dial it.
+            by: The forwarding user, from `find_user` or `authorize`.
+            reason: The reason for Diversion and the CDR (RFC 5806), such as "user-busy", "no-answer" or "unavailable".
+            max_forwards: The maximum number of forwards in a row, including those in other networks.
+
+        Returns:
+            The result at the new destination. A refusal is a result too: the status with which the handler has
+            rejected the call, 403 for a suspended user or an emergency number, and 480 for a loop or too many
+            forwards. The caller never gets a refusal, but 480 or the best failure of the relays so far.
+
+        Raises:
+            ValueError: The request is not an initial INVITE, the number is empty, or the reason is invalid.
+            RuntimeError: Another relay is still running.
+
+        Example:
+            callee = await request.find_user(request.uri.user)
+            if callee and not (await request.forward("+4915112345678", by=callee)).ok:
+                await request.relay_to("voicemail")
+        """
+        if not isinstance(by, User):
+            raise TypeError("`by` must be a user from find_user() or authorize()")
+        user = encode_text(by.aor)
+        awaitable = start_forward(self._request, encode_text(number), user, encode_text(reason), max_forwards)
+        return MappedAwaitable(MissingAwaitDetector("forward", awaitable), self._to_public_relay_result)
+
     def follow_redirect(self, result: RelayResult, *, max_redirects: int = 5) -> Awaitable[RelayResult]:
         """Follow a registered phone's 3xx response (call forwarding).
 
-        The request enters its handler again with the new Request-URI, as a call that is placed by,
-        and billed to, the user of that phone.
+        This is a `forward` to the Contact of the response, by the user of that phone.
 
         Args:
             result: The result of an awaited `relay`.
-            max_redirects: The maximum number of redirects per call.
+            max_redirects: The maximum number of redirects per call, and of forwards in a row.
 
         Returns:
             The result at the new destination, or the original result if it was not a 3xx.

@@ -27,7 +27,7 @@ from proxy.api.public.values import (
 )
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body
-from proxy.core.privacy import is_anonymous_uri
+from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.targets import target_for_request_uri
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.sender import needs_authentication
@@ -216,8 +216,9 @@ class RequestFields(Server):
 
     @property
     def is_anonymous(self) -> bool:
-        """True if the From header withholds the caller's identity."""
-        return is_anonymous_uri(parse_uri(self._request.message.from_uri))
+        """True if the caller withholds its identity: by an anonymous From, or by a header such as `Privacy: id`."""
+        message, changes = self._request.message, self._request.forwarding.pending_header_changes
+        return is_anonymous_uri(parse_uri(message.from_uri)) or asks_for_identity_privacy(message, changes)
 
     @property
     def has_identity(self) -> bool:
@@ -227,7 +228,7 @@ class RequestFields(Server):
 
     @property
     def transferred_by(self) -> User | None:
-        """The user whose transfer or 3xx redirect caused this call, and to whom it is billed; None
+        """The user who has transferred or forwarded this call, and to whom it is billed; None
         for any other call.
         """
         return to_public_user(self._request.forwarded_by)

@@ -57,6 +57,7 @@ from proxy.dialog.encoding.optional_fields import (
     FAILED_ATTEMPTS_FIELD,
     FAILURE_DETAILS_FIELD,
     FORWARDED_BY_FIELD,
+    FORWARDS_FIELD,
     GATEWAYS_TRIED_FIELD,
     MEDIA_STATS_FIELD,
     ORIGID_FIELD,
@@ -237,6 +238,9 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         _add_json_string_to_cdr(b',"cause":', cause)
     _add_reason_headers_to_cdr(encoded_dialog)
     _add_stored_json_to_cdr(b',"failed_attempts":', read_optional_field_value(encoded_dialog, FAILED_ATTEMPTS_FIELD))
+    forwards = read_optional_field_value(encoded_dialog, FORWARDS_FIELD)
+    if forwards:
+        _add_stored_json_to_cdr(b',"forwards":', format_forwards(forwards))
     _add_stored_json_to_cdr(b',"media":', read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD))
     _add_other_answered_legs_to_cdr(encoded_dialog, leg_offset)
     attest, verstat = (
@@ -261,6 +265,11 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     elif cause and get_u16(p, END_REASON_OFFSET) == EndReason.SETUP_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET):
         line.add(b',"inferred":["end"]')  # the server has missed the final response, which may have been a 2xx
     return 0
+
+
+def format_forwards(stored: bytes) -> bytes:
+    """Return the dialog record's list of forwards as a JSON array."""
+    return b"[" + b",".join([entry for _, entry in decode_pairs(stored)]) + b"]"
 
 
 def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:

@@ -16,7 +16,7 @@ from proxy.errors import BadMessage
 from proxy.features.b2bua.refer_to_headers import split_uri_headers
 from proxy.features.caller_id.evidence import bracket_ipv6_host, user_uri
 from proxy.features.dialog_tracking.call_setup.identity import header_line
-from proxy.features.redirect.call_forwarding import diversion_value
+from proxy.features.redirect.diversion import diversion_value
 from proxy.features.topology_hiding.call_ids import new_call_id_with_same_worker_hash
 from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO, REFERRED_BY, TO

@@ -1,1 +1,1 @@
-"""Call forwarding by 3xx response."""
+"""Call forwarding, by the policy or by a phone's 3xx response."""

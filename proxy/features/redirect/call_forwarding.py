@@ -1,107 +1,195 @@
-"""Call forwarding by following 3xx redirects from registered phones (RFC 3261 §8.1.3.4)."""
+"""Call forwarding: `request.forward()`, and following the 3xx of a registered phone (RFC 3261 §8.1.3.4)."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.branch import Branch
 from proxy.core.fork import Fork
 from proxy.core.relay_future import RelayFuture
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.optional_fields import FORWARDED_BY_FIELD
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_BY_POLICY
 from proxy.errors import BadMessage
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.subscriber import is_suspended
+from proxy.features.caller_id.evidence import account_uri, user_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.media.anchored_fork import SdpRewritingFork
+from proxy.features.redirect.diversion import REASON_PATTERN, count_forwards, diversion_value, read_redirect_reason
+from proxy.features.redirect.forward_record import Forward, ForwardRecord
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.features.toll_fraud.payers import user_for_aor
+from proxy.limits import causes
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, parse_uri, uri_with
+from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.gateways.failover import GatewayResult
 
 DEFAULT_Q = 1_000  # q of a Contact without a q parameter, in thousandths
-_REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
+_MAX_ATTEMPTS_PER_CALL: Final = 20  # each has an entry in the dialog record
+_VISUAL_SEPARATOR_PATTERN: Final = re.compile(rb"[-.() /]")  # RFC 3966 §3, and those that people type
+
+
+def start_forward(
+    request: ProxyRequest, number: bytes, user: bytes, reason: bytes, max_forwards: int
+) -> Coroutine[Any, Any, RelayFuture | GatewayResult]:
+    """Check the arguments of `request.forward()`, and return its coroutine. `user` is written as user@domain."""
+    if request.method != "INVITE" or request.in_dialog:
+        raise ValueError("only an initial INVITE can be forwarded")
+    if not number or not REASON_PATTERN.fullmatch(reason):
+        raise ValueError('forward() needs a number, and a reason of lower-case letters such as "user-busy"')
+    if request.fork is not None and request.fork.open_branch_count:
+        raise RuntimeError("forward() cannot run beside another relay, because a call has one payer at a time")
+    target = parse_uri(user_uri(number, user.rpartition(b"@")[2]))
+    _note_called_aor(request)
+    return _forward(request, Forward(user, target, reason, account_uri(user)), max_forwards)
 
 
 async def follow_redirect(
     request: ProxyRequest, outcome: RelayFuture | GatewayResult, max_redirects: int
 ) -> RelayFuture | GatewayResult:
     """Forward a call to the Contact of a registered phone's 3xx response, and return the new
-    outcome. This implements `request.follow()`.
+    outcome. This implements `request.follow_redirect()`.
 
     Any other `outcome` than a 3xx is returned unchanged. The result is 480 if the 3xx did not come
     from a registered phone, has no untried Contact, or would exceed `max_redirects`.
     """
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
-    domains = request.worker.registrar.rules.domains
     phone = _find_redirector_and_suppress_3xx(request.fork, request.branch_count_before_last_relay)
-    called_uri, response, visited = request.uri, outcome.response, request.aors_tried_in_redirects
-    if visited is None:
-        visited = request.aors_tried_in_redirects = []
-    visited.append(domains.aor_key_for_uri(called_uri))
+    called_uri, response, visited = request.uri, outcome.response, _note_called_aor(request)
     best_uri = b""
     if phone is not None and len(visited) <= max_redirects:
-        best_uri = _next_redirect_uri(response, phone, called_uri, domains, visited)
+        best_uri = _next_redirect_uri(response, phone, called_uri, request.worker.registrar.rules.domains, visited)
     if phone is None or not best_uri:
         return _outcome_without_forwarding(480)
-    return await _route_redirected(
-        request, best_uri, phone.aor, _diversion_for_redirect(called_uri, response), max_redirects
+    forward = Forward(phone.aor, parse_uri(best_uri), read_redirect_reason(response), called_uri.raw)
+    return await _forward(request, forward, max_redirects)
+
+
+def _note_called_aor(request: ProxyRequest) -> list[bytes]:
+    """Add the Request-URI to the AoRs from which the call has been forwarded, and return those."""
+    visited = request.aors_tried_in_redirects
+    if visited is None:
+        visited = request.aors_tried_in_redirects = []
+    visited.append(request.worker.registrar.rules.domains.aor_key_for_uri(request.uri))
+    return visited
+
+
+async def _forward(request: ProxyRequest, forward: Forward, max_forwards: int) -> RelayFuture | GatewayResult:
+    """Forward a call unless that must be refused, and return the outcome."""
+    visited = request.aors_tried_in_redirects or []
+    if request.final_status or request.cancelled:
+        return _outcome_without_forwarding(request.final_status or 487)
+    if request.fork is None and request.dialog is None and CallTracker in request.worker.features:
+        track_call(request)  # so that the payer is stored before the first branch is sent
+    record = ForwardRecord(request, forward, len(visited))
+    outcome: RelayFuture | GatewayResult
+    if len(visited) > _MAX_ATTEMPTS_PER_CALL:
+        outcome = _outcome_without_forwarding(480)
+    elif status := await _find_refusal(request, forward, visited, max_forwards):
+        record.refuse(status)
+        outcome = _outcome_without_forwarding(status)
+    else:
+        outcome = await _route_forwarded(request, forward, record, max_forwards)
+    if outcome.status >= 300:
+        # If no branch was sent and the policy does nothing else, the caller must not learn the reason.
+        request.fallback_response_status = 480
+        request.rejected_by = request.rejected_by or (REJECTED_BY_POLICY if request.fork is None else b"")
+    return outcome
+
+
+async def _find_refusal(request: ProxyRequest, forward: Forward, visited: list[bytes], max_forwards: int) -> int:
+    """Return the status with which a forward is refused whatever the policy says; 0 if there is none."""
+    worker = request.worker
+    is_loop = worker.registrar.rules.domains.aor_key_for_uri(forward.target) in visited
+    if is_loop or count_forwards(request.forwarding) >= max_forwards:
+        return 480
+    matcher = worker.emergency_call_matcher
+    if matcher.has_emergency_request_uri(request.message):  # an emergency centre may pass its calls on
+        return 0
+    number = _VISUAL_SEPARATOR_PATTERN.sub(b"", unescape_user(matcher.dialled_number(forward.target)))
+    if matcher.is_emergency_number(number):
+        return 403
+    if await _is_user_suspended(request, forward.user):
+        request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, causes.SUSPENDED_USER
+        return 403
+    return 0
+
+
+async def _is_user_suspended(request: ProxyRequest, aor: bytes) -> bool:
+    auth = request.worker.features.get(Authentication)
+    if auth is None or auth.uses_policy_passwords:
+        return False
+    user = auth.user_for_aor(aor)
+    result = await auth.user_lookup.lookup(
+        auth.build_subscriber_query(user.name, auth.rules.realm or user.realm, user.domain)
     )
+    return result is not None and is_suspended(result.encoded_rows)
 
 
-async def _route_redirected(
-    request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, max_redirects: int
+async def _route_forwarded(
+    request: ProxyRequest, forward: Forward, record: ForwardRecord, max_forwards: int
 ) -> RelayFuture | GatewayResult:
-    """Run the routing policy for the new URI from a 3xx response.
+    """Run the policy for the target of a forward, as a call of the forwarding user.
 
-    The forwarded call counts as made by `owner`, the user whose phone sent the 3xx. If the
-    forwarded call fails, the request gets its previous Request-URI and headers back.
+    If the forwarded call fails, the request gets its previous Request-URI, headers, payer and dialog profiles back.
     """
-    forwarding, previous_outcome, forwarder = (request.forwarding, request.outcome, request.forwarded_by)
+    forwarding, forwarder = request.forwarding, request.forwarded_by
     uri = forwarding.request_uri
     changes = forwarding.pending_header_changes
     message = _message_before_media_relay(request)
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_with_headers_removed(())
-    referred_uri, forwarding.uri_from_3xx_or_refer = forwarding.uri_from_3xx_or_refer, new_uri
-    request.forwarded_by = user_for_aor(request.worker, owner)
-    _record_forwarding_user(request, owner)
-    forwarding.header_changes().add(b"Diversion", diversion_header)
-    request.set_request_uri(new_uri)
-    request.fallback_response_status, was_tracked = 0, request.dialog is not None
+    referred_uri, forwarding.uri_from_3xx_or_refer = forwarding.uri_from_3xx_or_refer, forward.target.raw
+    request.forwarded_by = user_for_aor(request.worker, forward.user)
+    record.begin()
+    forwarding.header_changes().add_first(b"Diversion", diversion_value(forward.diverter, forward.reason))
+    request.set_request_uri(forward.target.raw)
+    was_tracked = request.dialog is not None
     earlier_branches = [] if request.fork is None else [*request.fork.branches]
     try:
-        assert request.policy is not None
-        await fetch_bindings_of_new_uri(request)
-        await request.policy(request)
+        outcome = await _run_policy(request)
         if not was_tracked:  # the policy may have begun to track the call only now
-            _record_forwarding_user(request, owner)
-        outcome = request.outcome
-        if outcome is None or outcome is previous_outcome:
-            outcome = _outcome_without_forwarding(request.fallback_response_status or 480)
-        elif not outcome.status:
-            await outcome
+            record.begin()
         # further redirects are billed to the new callee
-        final_outcome = await follow_redirect(request, outcome, max_redirects)
+        outcome = await follow_redirect(request, outcome, max_forwards)
     finally:
         request.forwarded_by, forwarding.uri_from_3xx_or_refer = forwarder, referred_uri
-    if final_outcome.status >= 300:
+    if outcome.status >= 300:
         _expect_late_answers(request, earlier_branches)
-        _record_forwarding_user(request, b"" if forwarder is None else forwarder.aor)
+        record.undo(outcome.status)
         request.set_request_uri(uri)
         forwarding.pending_header_changes, forwarding.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
         for header, value in [*forwarding.headers_before_rewrite.items()]:
             forwarding.rewrite_from_to_or_call_id(header, forwarding.header_changes().new_header_value(header) or value)
-    return final_outcome
+    return outcome
+
+
+async def _run_policy(request: ProxyRequest) -> RelayFuture | GatewayResult:
+    """Run the policy once more, and return the outcome of its last relay, or else its response."""
+    previous_outcome, request.fallback_response_status = request.outcome, 0
+    assert request.policy is not None
+    try:
+        await fetch_bindings_of_new_uri(request)
+        await request.policy(request)
+    except BadMessage as error:  # such as a failed query, which would reject a call that is not forwarded
+        request.fallback_response_status = error.status
+    outcome = request.outcome
+    if outcome is None or outcome is previous_outcome:
+        return _outcome_without_forwarding(request.final_status or request.fallback_response_status or 480)
+    if not outcome.status:
+        await outcome
+    return outcome
 
 
 def _expect_late_answers(request: ProxyRequest, earlier_branches: list[Branch]) -> None:
@@ -122,13 +210,6 @@ def _message_before_media_relay(request: ProxyRequest) -> Message:
     if isinstance(fork, SdpRewritingFork) and message in fork.rewritten_offers.values():
         return fork.original_request
     return message
-
-
-def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
-    """Store the forwarding user, to whom the call is billed, in the dialog record."""
-
-    if request.dialog is not None:
-        request.dialog.update_or_retry(Dialog.put_optional_field, FORWARDED_BY_FIELD, user)
 
 
 def _next_redirect_uri(
@@ -156,17 +237,6 @@ def _next_redirect_uri(
         except (BadMessage, ValueError):
             continue
     return b""
-
-
-def _diversion_for_redirect(called_uri: Uri, response: Message) -> bytes:
-    """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
-    match = _REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
-    return diversion_value(called_uri.raw, match[1].lower() if match else b"unconditional")
-
-
-def diversion_value(diverter: bytes, reason: bytes) -> bytes:
-    """Build a Diversion header value (RFC 5806) for a forwarded or transferred call."""
-    return b"<%b>;reason=%b;counter=1" % (diverter, reason)
 
 
 def _find_redirector_and_suppress_3xx(fork: Fork | None, first_branch: int) -> Target | None:

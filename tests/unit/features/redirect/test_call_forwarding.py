@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
@@ -382,4 +383,83 @@ def test_suspended_user_cannot_forward_a_call(kit):
     auth.user_lookup.user_cache.store_result(key, RESULT_FOUND, pack_ha1s((None,) * 3) + SUSPENDED_MARK, worker.wall)
     sent = redirect_with_302(kit, invite, "<sip:4917155@example.com>")
     assert [item.line for item in sent if item.line.startswith("INVITE sip:49")] == []
-    assert sent[-1].line.startswith(("403", "INVITE sip:voicemail"))
+    assert sent[-1].line.startswith("INVITE sip:voicemail")
+
+
+def test_latest_forward_is_the_first_diversion(kit):
+    received = {"Diversion": "<sip:+4940@carrier.example>;reason=no-answer"}
+    sent = kit.request("INVITE", "sip:bob@example.com", headers=received, **OUTSIDE)
+    for user in ("carol", "4917155"):
+        sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
+    users = [value[5:].partition(b"@")[0] for value in sent[-1].message.named(b"Diversion")]
+    assert users == [b"carol", b"bob", b"+4940"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_followed"),
+    [
+        ({"Diversion": "<sip:1@x>;counter=4"}, True),
+        ({"Diversion": "<sip:1@x>;counter=5"}, False),
+        ({"Diversion": '<sip:1@x>; Counter = "3", <sip:2@x>;counter=0, <sip:3@x>'}, False),
+        ({"Diversion": '"A, B, C, D, E" <sip:1,2,3,4,5@x;counter=9>;reason="a,b"'}, True),
+        ({"History-Info": ", ".join(["<sip:1@x;cause=302>;index=1"] * 5)}, False),
+        ({"History-Info": ", ".join(["<sip:1@x;cause=380>;index=1"] * 5)}, True),
+        ({"History-Info": ", ".join(["<sip:1@x;cause=486>"] * 4), "Diversion": "<sip:1@x>;counter=4"}, True),
+    ],
+)
+def test_forwards_in_other_networks_count_towards_the_limit(kit, headers, is_followed):
+    invite = kit.request("INVITE", "sip:bob@example.com", headers=headers, **OUTSIDE)[-1]
+    last = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
+    assert last.destination == (CARRIER if is_followed else PHONES["voicemail"])
+
+
+@pytest.mark.parametrize(
+    "target",
+    ["sip:112@example.com", "tel:911", "sip:+112@x.example", "sip:%31%312@example.com", "tel:1-1-2", "urn:service:sos"],
+)
+def test_redirect_to_an_emergency_number_is_refused(kit, target):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    assert redirect_with_302(kit, invite, f"<{target}>")[-1].destination == PHONES["voicemail"]
+    assert [forward["code"] for forward in build_cdr(record_of(kit))["forwards"]] == [403]
+
+
+def test_emergency_centre_may_redirect_to_another_emergency_number(tmp_path):
+    kit = with_policy(tmp_path, "await request.follow(await request.relay(request.lookup()))")
+    for number, host in (("112", 2), ("911", 3)):
+        kit.register(f"sip:{number}@example.com", f"sip:{number}@192.0.2.{host}")
+    invite = kit.request("INVITE", "sip:112@example.com")[-1]
+    assert redirect_with_302(kit, invite, "<sip:911@example.com>")[-1].destination == "192.0.2.3:5060"
+
+
+def test_failed_redirect_leaves_the_profiles_that_it_has_joined(tmp_path):
+    steps = """
+if request.transferred_by:
+    request.join_profile("caller", "bob", 1)
+    return await request.relay([target_for("sip:192.0.2.9")])
+request.join_profile("caller", "alice", 1)
+await request.follow(await request.relay(request.lookup()))
+request.relay([target_for("sip:192.0.2.20")])
+"""
+    kit = with_policy(tmp_path, steps, profiles=["caller"])
+    kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+    mobile = redirect_with_302(kit, kit.request("INVITE", "sip:bob@example.com")[-1], "<sip:1@example.com>")[-1]
+    assert build_cdr(record_of(kit))["profiles"] == [["caller", "alice"], ["caller", "bob"]]
+    kit.answer(kit.answer(mobile, 486)[-1], 200)
+    cdr = build_cdr(record_of(kit))
+    assert cdr["profiles"] == [["caller", "alice"]]
+    assert cdr["forwards"] == [{"user": "bob@example.com", "target": "1", "reason": "unconditional", "code": 486}]
+
+
+@pytest.mark.parametrize(
+    ("caller", "headers", "line"),
+    [
+        ("sip:+4930@carrier.example", {}, "486 Busy Here"),
+        ("sip:+4930@carrier.example", {"Privacy": "none"}, "486 Busy Here"),
+        ("sip:+4930@carrier.example", {"Privacy": "id"}, "433 Anonymity Disallowed"),
+        ("sip:+4930@carrier.example", {"Remote-Party-ID": "<sip:1@x>;privacy=full"}, "433 Anonymity Disallowed"),
+        ("sip:anonymous@anonymous.invalid", {}, "433 Anonymity Disallowed"),
+    ],
+)
+def test_anonymous_call_rejection(tmp_path, caller, headers, line):
+    kit = with_policy(tmp_path, "request.reply(433 if request.is_anonymous else 486)")
+    assert kit.request("INVITE", "sip:bob@example.com", caller=caller, headers=headers)[-1].line == line

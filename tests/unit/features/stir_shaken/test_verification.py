@@ -259,7 +259,7 @@ def test_examples_in_the_manual(tmp_path):
     (tmp_path / "policy.py").write_text(
         f"{functions}\n@sipherd.on_request('INVITE')\nasync def route(request):\n"
         "    name = request.headers['Subject']\n"
-        f"    arguments = {{'call_out': [{{'+{CALLER}'}}], 'forward': ['+{MOBILE}']}}\n"
+        f"    arguments = {{'call_out': [{{'+{CALLER}'}}], 'retarget': ['+{MOBILE}']}}\n"
         "    await globals()[name](request, *arguments.get(name, []))\n"
     )
     kit = PolicyKit(settings=write_settings(tmp_path))
@@ -276,7 +276,7 @@ def test_examples_in_the_manual(tmp_path):
     assert PASSED in call("call_in", Identity=VALID).header("From")
     assert call("call_in").line.startswith("INVITE sip:desk@")
     assert call("call_in", OFFICE, Identity=VALID).line == "438 Invalid Identity Header"
-    assert claims_of(identities(call("forward", Identity=VALID))[0])["div"] == {"tn": CALLEE}
+    assert claims_of(identities(call("retarget", Identity=VALID))[0])["div"] == {"tn": CALLEE}
     date = formatdate(usegmt=True)
     for identity, sent_at, line in (
         (VALID, date, "INVITE"),

@@ -1,0 +1,88 @@
+"""What a forward writes to the dialog record: the payer, its entry in the CDR, and how to undo it."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import orjson
+
+from proxy.core.proxy_request import ProxyRequest
+from proxy.dialog.billing.call_detail import decode_utf8_for_json
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import FORWARDED_BY_FIELD, FORWARDS_FIELD, PROFILES_BEFORE_FORWARD_FIELD
+from proxy.shm.named_values import decode_pairs, encode_pairs
+from proxy.sip.uri import Uri, unescape_user
+
+_MAX_TARGET_BYTES: Final = 100
+
+
+class Forward(NamedTuple):
+    """One attempt to forward a call."""
+
+    user: bytes  # the user@domain that forwards the call, and pays for it
+    target: Uri
+    reason: bytes
+    diverter: bytes  # the URI for the Diversion header
+
+
+class ForwardRecord:
+    """The part of a call's dialog record that belongs to one forward.
+
+    After a crash or a failover the policy runs again, and repeats its forwards until the stored branches are
+    restored (rule R22 in ARCHITECTURE.md). The record then already has the state of the last branch. So a repeated
+    forward that fails leaves the record as it found it, even if it was allowed the first time.
+    """
+
+    def __init__(self, request: ProxyRequest, forward: Forward, position: int) -> None:
+        self._request, self._forward = request, forward
+        self._key = b"%d" % position
+        self._is_repeated = request.stored_invite_replay is not None
+        self._previous_payer = b"" if request.forwarded_by is None else request.forwarded_by.aor
+        dialog = request.dialog
+        self._found_payer = b"" if dialog is None else dialog.get_optional_field(FORWARDED_BY_FIELD)
+        self._found_profiles = [] if dialog is None else dialog.profiles()
+
+    def begin(self) -> None:
+        """Make the forwarding user the payer, and list the forward."""
+        if (dialog := self._request.dialog) is not None:
+            dialog.update_or_retry(self._write_start)
+
+    def refuse(self, status: int) -> None:
+        """List a forward that was refused before it began."""
+        if (dialog := self._request.dialog) is not None and not self._is_repeated:
+            dialog.update_or_retry(Dialog.put_entry, FORWARDS_FIELD, self._key, self._encode_entry(status))
+
+    def undo(self, status: int) -> None:
+        """Restore the payer after the forward has failed, and stop counting the call against that user's limits."""
+        if (dialog := self._request.dialog) is None:
+            return
+        profiles = self._found_profiles
+        if self._request.stored_invite_replay is not None:
+            dialog.update_or_retry(Dialog.put_optional_field, FORWARDED_BY_FIELD, self._found_payer)
+        else:
+            if self._is_repeated:
+                profiles = decode_pairs(dialog.get_entry(PROFILES_BEFORE_FORWARD_FIELD, self._key))
+            dialog.update_or_retry(self._write_failure, status)
+        for profile in dialog.profiles():
+            if profile not in profiles:
+                dialog.leave_profile(*profile)
+
+    def _write_start(self, dialog: Dialog) -> bool:
+        dialog.put_optional_field(FORWARDED_BY_FIELD, self._forward.user)
+        if not dialog.get_entry(FORWARDS_FIELD, self._key):
+            dialog.put_entry(FORWARDS_FIELD, self._key, self._encode_entry(0))
+            dialog.put_entry(PROFILES_BEFORE_FORWARD_FIELD, self._key, encode_pairs(self._found_profiles))
+        return True
+
+    def _write_failure(self, dialog: Dialog, status: int) -> bool:
+        dialog.put_optional_field(FORWARDED_BY_FIELD, self._previous_payer)
+        dialog.put_entry(FORWARDS_FIELD, self._key, self._encode_entry(status))
+        return True
+
+    def _encode_entry(self, status: int) -> bytes:
+        """Return the forward as an element of the CDR field `forwards`. `status` is 0 unless it has failed."""
+        user, target, reason, _ = self._forward
+        number = unescape_user(target.user) if self._request.worker.server_identity.is_ours(target) else b""
+        texts = {"user": user, "target": (number or target.raw)[:_MAX_TARGET_BYTES], "reason": reason}
+        entry = {name: decode_utf8_for_json(text) for name, text in texts.items()}
+        return orjson.dumps({**entry, "code": status} if status else entry)
