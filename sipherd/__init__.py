@@ -31,6 +31,7 @@ from proxy.api.public.decorators import (
     on_start,
     password_source,
     task,
+    user_settings,
 )
 from proxy.api.public.headers import Headers
 from proxy.api.public.message_snapshot import Snapshot
@@ -92,4 +93,5 @@ __all__ = [
     "password_source",
     "resource",
     "task",
+    "user_settings",
 ]

@@ -105,6 +105,9 @@ MAX_CONCURRENT_SIP_TRACES: Final = 8  # concurrent traces, including the configu
 MAX_TRACED_CALLS: Final = 20_000  # traced calls that one worker tracks
 # how long a request waits for a user lookup in the database
 USER_DB_LOOKUP_TIMEOUT_SECONDS: Final = 2.0
+# how long `User.change` waits for the database and the other nodes
+USER_SETTINGS_CHANGE_TIMEOUT_SECONDS: Final = 6.0
+MAX_USER_SETTINGS_BYTES: Final = 4_096  # of JSON per user
 # requests per worker waiting for the same user lookup
 MAX_REQUESTS_AWAITING_USER_LOOKUP: Final = 64
 MAX_GATEWAY_TABLE_ROWS: Final = 4_096  # gateways whose state is stored

@@ -635,6 +635,12 @@ HELD_MESSAGES_DROPPED: Final = declare_counter("sipherd:held_messages_dropped")
 """CANCELs and failure responses dropped because the phone did not reconnect in time, or too many were waiting."""
 MEDIA_RELAYS_MARKED_DOWN: Final = declare_counter("sipherd:media_relays_marked_down")
 """Times that a media relay was marked as down."""
+DIRECTORY_DATABASE_LOOKUPS: Final = declare_counter("sipherd:directory_lookups")
+"""Queries for `find_user()` or a user's settings, which are needed only while the user directory is incomplete."""
+INVALID_USER_SETTINGS: Final = declare_counter("sipherd:invalid_user_settings")
+"""Times that the policy got a default in place of a stored setting that its model rejects."""
+USER_SETTINGS_CHANGES: Final = declare_counter("sipherd:user_settings_changes")
+"""Changes of settings that the policy has stored with `User.change`."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

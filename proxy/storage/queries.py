@@ -54,6 +54,8 @@ class QueryKind(enum.IntEnum):
     REGISTER = 20  # sql-only: [datagram, source, listener]
     LOOK_UP_BINDINGS = 21  # sql-only: [AoR]
     LOAD_BINDINGS = 22  # [AoR]: load this user's bindings ahead of the rest of the table
+    READ_DIRECTORY = 50  # [kind of record, name, domain, 1 to search all domains]; each row is a domain and a value
+    CHANGE_USER_SETTINGS = 51  # [username, domain, changes as JSON]; the result is the stored settings
 
 
 class QueryStatus(enum.IntEnum):

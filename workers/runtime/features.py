@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from proxy.api.branch_hook import BranchHook
+from proxy.api.public.accounts import SettingsReader
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
@@ -85,6 +86,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     if script.records_calls and Recordings in worker.features:
         worker.features[Recordings].follow_forwarded_requests()
     worker.features[PolicyServices].find_password = script.find_password
+    schema = script.settings_schema
+    worker.features[SettingsReader] = None if schema is None else SettingsReader(worker, schema)
     trusted = worker.features[GatewayAndTrustedAddresses]
     worker.features[InDialogScreening] = InDialogScreening(trusted) if script.screens_caller_id else None
     core.policy = script.on_request

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from proxy.api.request import Policy
     from proxy.api.server import PeriodicJobFunction
     from proxy.core.context import ReplyHandler
+    from proxy.features.auth.user_settings import SettingsSchema
     from proxy.features.tasks.plain_data import PlainDataCodec
     from proxy.features.tasks.task import Task
 
@@ -52,6 +53,7 @@ class RoutingScript:
     code: PolicyCode | None = field(default=None, repr=False)
     importer: PolicyImporter = field(default_factory=lambda: PolicyImporter({}), repr=False)
     tasks: Mapping[str, Task[..., Any]] = field(default_factory=dict, repr=False)
+    settings_schema: SettingsSchema | None = field(default=None, repr=False)
 
     def find_libraries(self, only_required: bool = False) -> list[str]:
         """Return the non-local modules that the policy imports, even inside a function."""
@@ -200,7 +202,17 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
         raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
     if len(tasks := collect_tasks(modules)) > MAX_TASKS:
         raise ConfigError([f"{path}: more than {MAX_TASKS} functions are decorated with @sipherd.task."])
-    return replace(script, code=policy, importer=importer, tasks=tasks)
+    return replace(script, code=policy, importer=importer, tasks=tasks, settings_schema=_find_schema(path, modules))
+
+
+def _find_schema(path: Path, namespaces: Sequence[dict[str, Any]]) -> SettingsSchema | None:
+    """Return the model of user settings that one of a policy's modules has declared, if any."""
+    from proxy.features.auth.user_settings import SETTINGS_MODEL_LIST_GLOBAL_NAME  # not for the supervisor
+
+    schemas = [schema for names in namespaces for schema in names.get(SETTINGS_MODEL_LIST_GLOBAL_NAME, ())]
+    if len(schemas) > 1:
+        raise ConfigError([f"{path}: more than one class is decorated with @sipherd.user_settings."])
+    return schemas[0] if schemas else None
 
 
 def _error_location(error: BaseException, path: Path, policy: PolicyCode) -> str:

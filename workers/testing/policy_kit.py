@@ -29,7 +29,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import orjson
 
@@ -37,13 +37,14 @@ from proxy.api.password_source import PolicyPasswordSource
 from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
 from proxy.core.async_operations import AsyncOperation
+from proxy.core.context import WorkerContext
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, SUBSCRIBER_QUERY_KIND, encode_user_flags
 from proxy.features.lookups.http_lookup import (
     LOOKUP_UNREACHABLE,
     HttpLookup,
@@ -81,6 +82,7 @@ from workers.testing.configured import (
 )
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_tasks import FakeTasks
+from workers.testing.fake_users import FakeUsers
 from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
 from workers.testing.tables import without_descriptor
 
@@ -149,43 +151,11 @@ _AUTH_TABLE_CAPACITY: Final = 1_000
 _DIGEST_PARAM_PATTERN: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
 
-class FakeQueryResult(NamedTuple):
-    """A query result in the form that the storage process returns."""
-
-    status: int
-    rows: list[list[bytes | None]]
-
-
-class FakeUsers:
-    """Fake subscriber database: passwords by user name, alias URIs mapped to user URIs, and PBX accounts by name."""
-
-    def __init__(self, passwords: dict[str, str]) -> None:
-        self.passwords = passwords
-        self.aliases: dict[str, str] = {}
-        self.pbx_accounts: set[str] = set()
-
-    def ask(self, kind: bytes, fields: list[bytes | None], pending: AsyncOperation) -> None:
-        """Run a subscriber or alias query and complete the future `pending` with its result at once.
-
-        `kind` says which of the two queries it is. `fields` starts with the username and the domain
-        to look up.
-        """
-        pending.finish(FakeQueryResult(0, self.rows(kind, fields)))
-
-    def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
-        """Return the rows that the database would return for a subscriber or alias query.
-
-        `kind` says which of the two queries it is. `fields` starts with the username and the domain
-        to look up.
-        """
-        name, domain = ((field or b"").decode() for field in fields[:2])
-        if kind == SUBSCRIBER_QUERY_KIND and name in self.passwords:
-            flags = encode_user_flags({"pbx": name in self.pbx_accounts})
-            return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None, None, *flags]]
-        if kind == ALIAS_QUERY_KIND and (alias_target := self.aliases.get(f"sip:{name}@{domain}")):
-            user, _, host = alias_target.removeprefix("sip:").partition("@")
-            return [[name.encode(), domain.encode(), user.encode(), host.encode()]]
-        return []
+def _install_users(worker: WorkerContext, passwords: Mapping[str, str], config: Config) -> FakeUsers:
+    """Give a worker a user directory that is backed by fake users, and return those."""
+    users = FakeUsers(dict(passwords), worker.registrar.rules.domains.default_domain.decode())
+    worker.features[UserDirectory] = UserDirectory(worker, None, users.run_directory_query, config.auth.use_domain)
+    return users
 
 
 def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path) -> None:
@@ -306,6 +276,7 @@ class PolicyKit:
 
     `web.answers["http://..."] = (200, b"...")` sets the result of an HTTP lookup;
     `database.script("CREATE TABLE ...; INSERT ...")` fills the database that the policy queries.
+    `users.settings["bob@example.com"] = {...}` sets the stored settings of a user, and shows what `change` stored.
     Tasks really run, unless `tasks["name"] = function` sets a stand-in; `tasks.calls` lists their calls.
     """
 
@@ -325,8 +296,9 @@ class PolicyKit:
         """Load a policy into a simulated proxy.
 
         `settings` is a configuration file; the other arguments add to it or override it. `names`
-        maps DNS host names to addresses with ports. `users` maps user names to passwords and
-        enables authentication. `profiles` names per-value dialog profiles and enables dialog
+        maps DNS host names to addresses with ports. `users` maps "name@domain", or a name for every
+        domain, to a password and enables authentication.
+        `profiles` names per-value dialog profiles and enables dialog
         tracking. `gateways` defines gateway sets by name, as in [gateways], and also enables dialog
         tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
         """
@@ -348,7 +320,7 @@ class PolicyKit:
             dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
             **options,
         )
-        self.users = FakeUsers(dict(users or {}))
+        self.users = _install_users(self.world.worker, users or {}, config)
         if users is not None or config.auth.enabled or self.world.script.find_password:
             enable_authentication(self.world, self.users, config, directory)
         sets: dict[str, Any] = {**config.gateways, **(gateways or {})}

@@ -14,12 +14,15 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, overload
 
+from pydantic import BaseModel
+
 from proxy.api.public.dispatch import ANY_METHOD
 from proxy.api.public.records import Event
 from proxy.api.public.reply import Reply
 from proxy.api.public.request import Request
 from proxy.api.public.server import Server
 from proxy.api.public.values import Branch
+from proxy.features.auth.user_settings import SETTINGS_MODEL_LIST_GLOBAL_NAME, SettingsSchema
 from proxy.features.tasks.task import TASK_LIST_GLOBAL_NAME, Parameters, Result, Task
 from proxy.limits.bounds import MAX_POLICY_LOOKUP_SECONDS
 from proxy.shm.policy_events import EVENT_NAMES
@@ -48,6 +51,7 @@ BranchHandler = TypeVar("BranchHandler", bound=Callable[[Request, Branch], None]
 TaskHandler = TypeVar("TaskHandler", bound=Callable[[Server], Coroutine[Any, Any, None]])
 EventHandler = TypeVar("EventHandler", bound=Callable[[Server, Event], Coroutine[Any, Any, None]])
 PasswordSource = TypeVar("PasswordSource", bound=Callable[[Server, str, str], Coroutine[Any, Any, str | None]])
+SettingsModel = TypeVar("SettingsModel", bound=type[BaseModel])
 
 
 class HandlerRegistration(NamedTuple):
@@ -281,6 +285,26 @@ def password_source(handler: PasswordSource) -> PasswordSource:
             return PASSWORDS.get(username)
     """
     return _register_handler("password_source", handler)
+
+
+def user_settings(model: SettingsModel) -> SettingsModel:
+    """Declare the pydantic model of `User.settings`. The command line, the REST API and CSV imports validate with it.
+
+    A policy has at most one such model. Every field needs a default.
+
+    Raises:
+        TypeError: The class is not a pydantic model, or a field has no default or has an alias.
+
+    Example:
+        import pydantic
+
+        @sipherd.user_settings
+        class Service(pydantic.BaseModel):
+            do_not_disturb: bool = False
+            channels: pydantic.PositiveInt = 2
+    """
+    _loading_module_frame().f_globals.setdefault(SETTINGS_MODEL_LIST_GLOBAL_NAME, []).append(SettingsSchema(model))
+    return model
 
 
 class TaskDecorator(Protocol):

@@ -10,6 +10,7 @@ from typing import Any
 
 import cython
 
+from proxy.api.public.accounts import SettingsReader, with_settings
 from proxy.api.public.values import to_public_user
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitDetector
@@ -79,13 +80,15 @@ class DigestAuthAwaitable:
             self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
         )
         if user is not NotImplemented:
+            if user is not None and self._wraps_user and self._request.worker.features.get(SettingsReader) is not None:
+                return with_settings(self._request, _as_awaitable(user)).__await__()
             return known(to_public_user(user) if self._wraps_user else user)
         awaitable = authenticate(self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user)
-        return _await_and_wrap_user(awaitable) if self._wraps_user else awaitable.__await__()
+        return (with_settings(self._request, awaitable) if self._wraps_user else awaitable).__await__()
 
 
-def _await_and_wrap_user(awaitable: Awaitable[Any]) -> Generator[Any, Any, Any]:
-    return to_public_user((yield from awaitable.__await__()))
+async def _as_awaitable(user: User) -> User:
+    return user
 
 
 def make_authorization(

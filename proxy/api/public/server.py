@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 
 import cython
 
+from proxy.api.public.accounts import find_user
 from proxy.api.public.gateway_choice import find_gateway, mark_gateway_down
 from proxy.api.public.headers import NewHeaders, format_header_lines
 from proxy.api.public.operations import find_contacts, is_logged, open_table, start_request, start_sql_query, write_log
@@ -22,6 +23,7 @@ from proxy.api.public.values import (
     Gateway,
     Target,
     Uri,
+    User,
     decode_text,
     encode_text,
     parse_uri_from_policy,
@@ -145,6 +147,27 @@ class Server:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
         return [to_public_target(target) for target in find_contacts(self._runner, parse_uri_from_policy(uri))]
+
+    def find_user(self, number: str, domain: str | None = None) -> Awaitable[User | None]:
+        """Return the user who has a name or number, registered or not; None if nobody has it.
+
+        A public number, which starts with + or has at least seven digits, is found in any local domain. Any other name
+        is found only in one domain. All users are cached. If the database is needed and fails, the handler ends and
+        the request gets 503.
+
+        Args:
+            number: A user name or an alias, without a domain.
+            domain: The domain of a short name. By default it is that of the authenticated caller or the forwarding
+                user, and otherwise the local domain that the Request-URI names.
+
+        Raises:
+            RuntimeError: The node has no SQL database.
+
+        Example:
+            if callee := await request.find_user(request.uri.user):
+                await request.relay(request.lookup(f"sip:{callee.aor}"))
+        """
+        return MissingAwaitDetector("find_user", find_user(self._runner, number, domain))
 
     def is_local(self, uri: str | Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners.

@@ -20,6 +20,7 @@ cdef class Address:
 @cython.final
 cdef class User:
     cdef InternalUser _user
+    cdef object _account
 
 @cython.final
 cdef class Gateway:
@@ -39,6 +40,7 @@ cpdef Uri to_public_uri(InternalUri uri)
 cpdef Address to_public_address(InternalAddress address)
 @cython.locals(view=User)
 cpdef User to_public_user(InternalUser user)
+cpdef User with_account(User user, object account)
 @cython.locals(view=Gateway)
 cpdef Gateway to_public_gateway(object gateway)
 @cython.locals(view=Gateway)

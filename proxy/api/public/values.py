@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable
 from typing import Any
 
 import cython
@@ -189,7 +190,7 @@ class Address:
 @cython.freelist(8)
 @cython.cclass
 class User:
-    """A user who has passed digest authentication. `str(user)` returns `aor`.
+    """A user who has passed authentication, or whom `find_user` has found. `str(user)` returns `aor`.
 
     Raises:
         TypeError: The user is compared with a str. Compare `name` or `aor`.
@@ -199,11 +200,12 @@ class User:
             request.headers["P-Asserted-Identity"] = f"<sip:{user.aor}>"
     """
 
-    __slots__ = ("_user",)
+    __slots__ = ("_account", "_user")
 
     def __init__(self) -> None:
         self._user: InternalUser
-        raise TypeError("users come from request.authorize()")
+        self._account: Any  # an `Account` of accounts.py, or None
+        raise TypeError("users come from request.authorize() and request.find_user()")
 
     @property
     def name(self) -> str:
@@ -224,6 +226,39 @@ class User:
     def aor(self) -> str:
         """The address of record, as "name@domain"."""
         return decode_text(self._user.name + b"@" + self._user.domain)
+
+    @property
+    def settings(self) -> Any:
+        """The user's settings, as an instance of the policy's `@sipherd.user_settings` model.
+
+        A stored value that the model rejects is replaced by its default, logged and counted. If the settings are not
+        cached and the database is down, the request gets 503; an emergency call gets the defaults instead.
+        """
+        return self._require_account().settings
+
+    def change(self, **settings: Any) -> Awaitable[None]:
+        """Store new values of some settings, as for a star code. They are in effect when the `await` returns.
+
+        If they cannot be stored, the handler ends and the request gets 503.
+
+        Args:
+            settings: The values by name. Each replaces the whole setting, and None restores the default.
+
+        Raises:
+            ValueError: A name is unknown or a value is invalid. The message names the setting, and nothing is stored.
+            RuntimeError: The policy declares no settings.
+
+        Example:
+            if user := await request.authorize():
+                await user.change(do_not_disturb=True)
+        """
+        awaitable: Awaitable[None] = self._require_account().change(settings)
+        return awaitable
+
+    def _require_account(self) -> Any:
+        if self._account is None:
+            raise RuntimeError("settings need @sipherd.user_settings, and a user from authorize() or find_user()")
+        return self._account
 
     def __str__(self) -> str:
         return self.aor
@@ -484,7 +519,15 @@ def to_public_user(user: InternalUser | None) -> User | None:
         return None
     view = User.__new__(User)
     view._user = user
+    view._account = None
     return view
+
+
+def with_account(user: User | None, account: Any) -> User | None:
+    """Give a `sipherd.User` the object that holds its settings, and return it."""
+    if user is not None:
+        user._account = account
+    return user
 
 
 def to_public_gateway(gateway: Any) -> Gateway:

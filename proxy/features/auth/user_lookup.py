@@ -12,6 +12,7 @@ from typing import Protocol
 
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation, TimedOutResult
 from proxy.core.context import WorkerContext
+from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,
@@ -315,9 +316,10 @@ async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
     """
     if not uri.is_sip or not uri.user:
         return None
-    cached_result = await user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
-    if cached_result is None or cached_result.lookup_status != RESULT_FOUND:
-        return None
-    name, _, domain = cached_result.encoded_rows.partition(b"\0")
-    raw = b"sip:" + escape_user(name) + b"@" + domain
-    return parse_uri(raw).raw
+    query, directory = AliasQuery(unescape_user(uri.user), uri.host), user_lookup.worker.features.get(UserDirectory)
+    owner = None if directory is None else directory.get_alias_owner(query.user, query.domain)
+    if owner is None:
+        cached_result = await user_lookup.lookup(query)
+        owner = b"" if cached_result is None else cached_result.encoded_rows.replace(b"\0", b"@")
+    name, _, domain = owner.rpartition(b"@")
+    return parse_uri(b"sip:" + escape_user(name) + b"@" + domain).raw if owner else None

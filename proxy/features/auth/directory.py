@@ -1,0 +1,137 @@
+"""Finds the user who has a name or number, and changes a user's settings.
+
+Lookups read the shared directory. Only until that is filled, or if it has overflowed, do they query the database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from proxy.core.async_operations import AsyncOperation
+from proxy.core.context import WorkerContext
+from proxy.errors import RequestRejected
+from proxy.features.auth.directory_records import (
+    ALIAS_RECORD,
+    USER_RECORD,
+    DirectoryRecords,
+    ValuesByDomain,
+    is_public_number,
+)
+from proxy.features.auth.user_settings import SettingValues
+from proxy.limits.bounds import USER_DB_LOOKUP_TIMEOUT_SECONDS, USER_SETTINGS_CHANGE_TIMEOUT_SECONDS
+from proxy.limits.counters import DIRECTORY_DATABASE_LOOKUPS
+from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
+
+_MAX_NAME_CHARS: Final = 64  # the width of the columns
+ANY_DOMAIN: Final = b"1"  # the last field of a query that is not restricted to its domain
+
+StorageQuerySender = Callable[[int, FieldValues, AsyncOperation, float], None]
+
+
+class DirectoryUnavailable(RequestRejected):
+    """Raised when the database is needed and has failed. The request gets 503, so that it is not taken for a 404."""
+
+    def __init__(self) -> None:
+        super().__init__("User Database Unavailable", 503, b"Retry-After: 5\r\n")
+
+
+class DirectoryEntry(NamedTuple):
+    """A row of the `subscriber` table. Without `[auth] use_domain`, its domain may be empty."""
+
+    name: str
+    domain: str
+    stored_settings: str
+
+
+class UserDirectory:
+    """One worker's access to the directory. Without `records`, as in the test kit, every lookup is a query."""
+
+    def __init__(
+        self, worker: WorkerContext, records: DirectoryRecords | None, send_query: StorageQuerySender, use_domain: bool
+    ) -> None:
+        self.worker = worker
+        self._records = records
+        self._send_query = send_query
+        self._use_domain = use_domain
+
+    async def find_owner(self, number: str, domain: str) -> DirectoryEntry | None:
+        """Return the user who has a name or alias in `domain`, or a public number in any local domain.
+
+        A public number that several other domains have is nobody's. Raise DirectoryUnavailable if a query fails.
+        """
+        if not number or len(number) > _MAX_NAME_CHARS or not number.isprintable():
+            return None
+        aliases = await self._read(ALIAS_RECORD, number, domain)
+        users = {} if domain in aliases else await self._read(USER_RECORD, number, domain)
+        found_in = self._select_domain(number, domain, aliases | users)
+        if found_in is None:
+            return None
+        if found_in not in aliases:
+            return DirectoryEntry(number, found_in, users[found_in])
+        name, _, owner_domain = aliases[found_in].rpartition("@")
+        return await self.find_user(name, owner_domain)
+
+    async def find_user(self, name: str, domain: str) -> DirectoryEntry | None:
+        """Return the user with an AoR, or None. Raise DirectoryUnavailable if a query fails."""
+        return self._select_user(name, domain, await self._read(USER_RECORD, name, domain))
+
+    def get_alias_owner(self, alias: bytes, host: bytes) -> bytes | None:
+        """Return the AoR of an alias's owner without waiting: b"" if it is no alias, and None if that is unknown.
+
+        A public number is also an alias in its owner's domain, where a policy looks it up after `find_user`.
+        """
+        if self._records is None:
+            return None
+        name, domain = alias.decode("utf-8", "replace"), host.decode("utf-8", "replace")
+        owners = self._records.get(ALIAS_RECORD, name, domain, self.worker.wall)
+        if owners is None:
+            return None
+        if domain in owners or not is_public_number(name):
+            return owners.get(domain, "").encode()
+        return next((owner for owner in owners.values() if owner.endswith(f"@{domain}")), "").encode()
+
+    async def store_settings(self, user: DirectoryEntry, changes: SettingValues) -> DirectoryEntry:
+        """Write changed settings, and return the user as stored. Raise DirectoryUnavailable if that fails."""
+        fields: FieldValues = [user.name.encode(), user.domain.encode(), orjson.dumps(changes)]
+        rows = await self._query(QueryKind.CHANGE_USER_SETTINGS, fields, USER_SETTINGS_CHANGE_TIMEOUT_SECONDS)
+        return user._replace(stored_settings=(rows[0][0] or b"").decode())
+
+    def _select_user(self, name: str, domain: str, users: ValuesByDomain) -> DirectoryEntry | None:
+        if domain not in users and not self._use_domain:
+            domain = min(users, default=domain)
+        return DirectoryEntry(name, domain, users[domain]) if domain in users else None
+
+    def _select_domain(self, number: str, domain: str, found: ValuesByDomain) -> str | None:
+        """Return the domain whose user or alias is meant, among those in `found`."""
+        if domain and domain in found:
+            return domain
+        if not self._use_domain:
+            return min(found, default=None)
+        domains = self.worker.registrar.rules.domains
+        others = [each for each in found if is_public_number(number) and domains.is_local_host(each.encode())]
+        if len(others) > 1:
+            self.worker.log.warning("number belongs to several users", number=number, domains=", ".join(sorted(others)))
+        return others[0] if len(others) == 1 else None
+
+    async def _read(self, kind: bytes, name: str, domain: str) -> ValuesByDomain:
+        if self._records is not None:
+            values = self._records.get(kind, name, domain, self.worker.wall)
+            if values is not None:
+                return values
+        self.worker.counters.add(DIRECTORY_DATABASE_LOOKUPS, 1)
+        scope = ANY_DOMAIN if is_public_number(name) or not self._use_domain else None
+        fields: FieldValues = [kind, name.encode("utf-8", "replace"), domain.encode("utf-8", "replace"), scope]
+        rows = await self._query(QueryKind.READ_DIRECTORY, fields, USER_DB_LOOKUP_TIMEOUT_SECONDS)
+        return {(row[0] or b"").decode(): (row[1] or b"").decode() for row in rows}
+
+    async def _query(self, kind: int, fields: FieldValues, timeout_s: float) -> list[FieldValues]:
+        pending = AsyncOperation()
+        self._send_query(kind, fields, pending, timeout_s)
+        result: Any = await pending
+        if not result or result.status != QueryStatus.ANSWERED:
+            raise DirectoryUnavailable
+        rows: list[FieldValues] = result.rows
+        return rows

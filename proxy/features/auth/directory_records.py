@@ -1,0 +1,70 @@
+"""The records of the user directory: a copy of all users, with their settings, and of all aliases.
+
+The cache of credentials holds what was looked up, so it cannot tell that a number is nobody's. The directory is
+complete, and can. Only the storage process writes it (workers/storage/directory_loader.py).
+
+A key is the kind of record and a name. A short name is followed by its domain, because every tenant may have it. The
+payload is a JSON object by domain: of a user's settings as they are stored, or of the AoR of an alias's owner.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+import orjson
+
+from proxy.shm.directory_table import DirectoryTable
+
+USER_RECORD: Final = b"s"
+ALIAS_RECORD: Final = b"a"
+STATE_KEY: Final = b"@state"
+_PUBLIC_NUMBER: Final = re.compile(r"\+[0-9]+|[0-9]{7,}")
+
+ValuesByDomain = dict[str, str]
+
+
+def is_public_number(name: str) -> bool:
+    """Return True if a name is a number that only one tenant can have, unlike an extension or a word."""
+    return _PUBLIC_NUMBER.fullmatch(name) is not None
+
+
+class DirectoryState(NamedTuple):
+    """What the last full read of the database has found."""
+
+    read_at: int  # Unix time
+    is_complete: bool  # False if a record did not fit, so that a missing one proves nothing
+    use_domain: bool  # the setting under which the keys were built
+
+
+class DirectoryRecords:
+    """One process's view of the directory. `use_domain` is the setting in `[auth]`."""
+
+    def __init__(self, table: DirectoryTable, use_domain: bool, max_age_s: int) -> None:
+        self.table = table
+        self.use_domain = use_domain
+        self._max_age_s = max_age_s
+
+    def build_key(self, kind: bytes, name: str, domain: str) -> bytes:
+        """Return the key of the record that holds a user or an alias."""
+        is_per_domain = self.use_domain and not is_public_number(name)
+        return kind + (f"{name}\0{domain}" if is_per_domain else name).encode("utf-8", "replace")
+
+    def read(self, key: bytes) -> ValuesByDomain:
+        """Return a record, which is empty if there is none."""
+        payload = self.table.read(key)
+        return {} if payload is None else orjson.loads(payload)
+
+    def read_state(self) -> DirectoryState | None:
+        """Return the state, or None if the database has not been read under the current settings."""
+        payload = self.table.read(STATE_KEY)
+        state = None if payload is None else DirectoryState(*orjson.loads(payload)[:3])
+        return state if state is not None and state.use_domain == self.use_domain else None
+
+    def get(self, kind: bytes, name: str, domain: str, now: int) -> ValuesByDomain | None:
+        """Return the record for a name, which is empty if nobody has it. Return None if only the database knows."""
+        # A writer marks the directory as incomplete before it drops a record, so the state is read last.
+        values, state = self.read(self.build_key(kind, name, domain)), self.read_state()
+        if state is None or now >= state.read_at + self._max_age_s:
+            return None
+        return values if values or state.is_complete else None

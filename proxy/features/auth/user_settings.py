@@ -1,0 +1,156 @@
+"""A user's settings: a JSON object in the `subscriber` table, which a pydantic model of the policy validates.
+
+Only the values that were set are stored, so a changed default applies to all other users. A value of null removes the
+stored one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import orjson
+from pydantic import BaseModel, ValidationError
+
+from proxy.limits.bounds import MAX_USER_SETTINGS_BYTES
+
+SETTINGS_MODEL_LIST_GLOBAL_NAME: Final = "__sipherd_user_settings__"  # in the namespace of a policy's module
+_ALL_FIELDS: Final = "settings"  # in place of a field's name, for a problem that is not due to one field
+
+SettingValues = dict[str, Any]  # JSON values by field name
+
+
+class SettingProblem(NamedTuple):
+    """The reason why a value is invalid. `path` starts with the field's name, and is empty if no one field is wrong."""
+
+    path: tuple[str | int, ...]
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{'.'.join(map(str, self.path)) or _ALL_FIELDS}: {self.reason}"
+
+
+class InvalidSettings(ValueError):
+    """Raised for a change of settings that the policy's model rejects."""
+
+    def __init__(self, problems: list[SettingProblem]) -> None:
+        super().__init__("; ".join(map(str, problems)))
+        self.problems = problems
+
+
+class LoadedSettings(NamedTuple):
+    """Stored settings as an instance of the model, the stored values that it contains, and why others were ignored."""
+
+    settings: BaseModel
+    valid_values: SettingValues
+    problems: list[SettingProblem]
+
+
+def decode_settings(stored: str | None) -> SettingValues:
+    """Return the values in the column `settings`; none if it does not hold a JSON object."""
+    try:
+        values = orjson.loads(stored or "{}")
+    except orjson.JSONDecodeError:
+        return {}
+    return values if isinstance(values, dict) else {}
+
+
+def merge_settings(stored: str | None, changes: Mapping[str, Any]) -> str | None:
+    """Return the new value of the column `settings`, which is None if empty. Raise InvalidSettings if too long."""
+    values = {name: value for name, value in (decode_settings(stored) | dict(changes)).items() if value is not None}
+    encoded = _encode(values)
+    if len(encoded) > MAX_USER_SETTINGS_BYTES:
+        raise InvalidSettings([SettingProblem((), f"together they exceed {MAX_USER_SETTINGS_BYTES} bytes of JSON")])
+    return encoded.decode() if values else None
+
+
+def _encode(values: Mapping[str, Any]) -> bytes:
+    try:
+        return orjson.dumps(values, option=orjson.OPT_SORT_KEYS)
+    except orjson.JSONEncodeError as error:
+        if len(values) > 1:  # find the field
+            for name, value in values.items():
+                _encode({name: value})
+        raise InvalidSettings([SettingProblem(tuple(values), f"cannot be stored as JSON: {error}")]) from None
+
+
+class SettingsSchema:
+    """The model that a policy has declared with `@sipherd.user_settings`. Raises TypeError if it is unsuitable."""
+
+    def __init__(self, model: type[BaseModel]) -> None:
+        if not (isinstance(model, type) and issubclass(model, BaseModel)):
+            raise TypeError("@sipherd.user_settings must decorate a subclass of pydantic.BaseModel")
+        for name, field in model.model_fields.items():
+            if field.is_required():
+                raise TypeError(f"the setting {name} needs a default, because users start without settings")
+            if field.validation_alias not in (None, name):
+                raise TypeError(f"the setting {name} must not have an alias")
+        self.model = model
+        self.field_names = model.model_fields.keys()
+        model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
+
+    def load(self, stored: str | None) -> LoadedSettings:
+        """Parse stored settings. A value that the model rejects is replaced by its default, so this never fails."""
+        values = decode_settings(stored)
+        problems = [
+            SettingProblem((name,), "is not a known setting") for name in values if name not in self.field_names
+        ]
+        if not values and (stored or "").strip() not in ("", "{}"):
+            problems.append(SettingProblem((), "the stored text is not a JSON object"))
+        values = {name: value for name, value in values.items() if name in self.field_names}
+        while True:
+            try:
+                return LoadedSettings(self._validate(values), values, problems)
+            except InvalidSettings as error:
+                if not values:
+                    raise
+                found = self._assign_to_fields(error.problems, values)
+                problems += found
+                invalid_names = {problem.path[0] for problem in found}
+                values = {name: value for name, value in values.items() if name not in invalid_names}
+
+    def check_changes(self, stored: str | None, changes: Mapping[str, Any]) -> None:
+        """Raise InvalidSettings unless the changed values are valid together with the user's other valid ones."""
+        known = f"is not a known setting; the policy has {', '.join(self.field_names) or 'none'}"
+        removable = self.field_names | {name for name in decode_settings(stored) if changes.get(name) is None}
+        if unknown := [SettingProblem((name,), known) for name in changes if name not in removable]:
+            raise InvalidSettings(unknown)
+        merge_settings(stored, changes)
+        values = self.load(stored).valid_values | dict(changes)
+        values = {name: value for name, value in values.items() if value is not None}
+        try:
+            self._validate(values)
+        except InvalidSettings as error:
+            if all(problem.path for problem in error.problems):
+                raise
+            raise InvalidSettings(self._assign_to_fields(error.problems, {**changes, **values})) from None
+
+    def _validate(self, values: SettingValues) -> BaseModel:
+        try:
+            return self.model.model_validate_json(_encode(values))
+        except ValidationError as error:
+            details = error.errors(include_input=False)  # a value may be a PIN
+            problems = [SettingProblem(item["loc"], item["msg"].removeprefix("Value error, ")) for item in details]
+            raise InvalidSettings(problems) from None
+        except InvalidSettings:
+            raise
+        except Exception as error:  # noqa: BLE001 - a policy's validator may raise anything, such as KeyError
+            raise InvalidSettings([SettingProblem((), repr(error))]) from None
+
+    def _assign_to_fields(self, problems: list[SettingProblem], values: SettingValues) -> list[SettingProblem]:
+        """Return problems that each name one of `values`. pydantic names none for a validator of the whole model."""
+        if named := [problem for problem in problems if problem.path and problem.path[0] in values]:
+            return named
+        values = {name: value for name, value in values.items() if value is not None}
+        for suspect in values:
+            if self._is_valid({name: value for name, value in values.items() if name != suspect}):
+                return [SettingProblem((suspect,), problems[0].reason)]
+        suspects = [name for name, value in values.items() if not self._is_valid({name: value})]
+        return [SettingProblem((name,), problems[0].reason) for name in suspects or values]
+
+    def _is_valid(self, values: SettingValues) -> bool:
+        try:
+            self._validate(values)
+        except InvalidSettings:
+            return False
+        return True
