@@ -207,8 +207,8 @@ def anchor_unless_redirected(
     codecs: Collection[str],
 ) -> bool:
     """Route the call's media through a media relay. Return False if the call stays without one."""
-    # after a redirect, the first routing has already decided this
-    if request.forwarded_by is not None and request.aors_tried_in_redirects is not None:
+    # If a call is forwarded after a relay, that relay has decided this.
+    if request.forwarded_by is not None and request.aors_tried_in_redirects is not None and request.fork is not None:
         dialog = request._dialog()
         return dialog is not None and dialog.flags & FLAG_USES_MEDIA_RELAY > 0
     return anchor_request_media(request, caller, callee, networks, record, relay_set, codecs)
