@@ -101,22 +101,25 @@ class ServiceMover:
         if not self.has_virtual_ip:
             raise SipherdError("no sharing tag has a virtual IP, or the running server is older than version 1.2")
 
-    def _list_obstacles(self, leaving: int) -> list[ReadinessProblem]:
+    def _list_obstacles(self, leaving: int, to_node: int | None) -> list[ReadinessProblem]:
         """Return why the other nodes could not replace one. Its own faults are a reason to leave it, not to stay."""
         self._read_status()
         return [
             problem
             for problem in list_problems(self._failover)
             if not (problem.node == leaving and problem.kind in _FAULTS_THAT_A_SWITCHOVER_LEAVES)
+            and (to_node is None or problem.node in (leaving, to_node, WHOLE_CLUSTER))
             and problem.kind not in (ProblemKind.WITNESS, *self._ignored_kinds)  # a handover needs no witness
         ]
 
-    def require_successor(self, leaving: int, timeout_s: float = _READINESS_TIMEOUT_S) -> None:
-        """Raise SipherdError unless another node is ready to serve in place of `leaving`."""
+    def require_successor(
+        self, leaving: int, timeout_s: float = _READINESS_TIMEOUT_S, to_node: int | None = None
+    ) -> None:
+        """Raise SipherdError unless `to_node`, or else any other node, is ready to serve in place of `leaving`."""
         obstacles: list[ReadinessProblem] = []
 
         def is_ready() -> bool:
-            obstacles[:] = self._list_obstacles(leaving)
+            obstacles[:] = self._list_obstacles(leaving, to_node)
             return not obstacles
 
         if not wait_for(is_ready, timeout_s):
@@ -150,21 +153,28 @@ class ServiceMover:
         leaving = [holders[tags[0]]] if to_node is None else sorted(set(holders.values()) - {to_node})
         if not leaving:
             return Outcome(False, f"Node {to_node} already serves{f' {tag}' if tag else ''}.")
-        lines = [self._move(node, [each for each in tags if holders[each] == node], timeout_s) for node in leaving]
+        lines = [
+            self._move(node, [each for each in tags if holders[each] == node], timeout_s, to_node) for node in leaving
+        ]
         if to_node is not None and (others := {self._read_holders()[each] for each in tags} - {to_node}):
-            raise SipherdError(f"node {min(others)} has taken over, not node {to_node}: put it into maintenance first")
+            raise SipherdError(
+                f"node {min(others)} has taken over, not node {to_node}: check the keepalived of node {to_node}"
+            )
         return Outcome(True, "\n".join(lines))
 
     def _read_holders(self) -> dict[str, int]:
         """Return the holder of each sharing tag's lease, or 0."""
         return {lease["tag"]: lease["holder"] for lease in self._read_status()["leases"]}
 
-    def _move(self, leaving: int, tags: list[str], timeout_s: float) -> str:
+    def _move(self, leaving: int, tags: list[str], timeout_s: float, to_node: int | None = None) -> str:
         """Move virtual IPs off a node, wait until another one has them, and return a line that says so."""
-        self.require_successor(leaving, timeout_s)
+        self.require_successor(leaving, timeout_s, to_node)
         has_several = len(self._failover["leases"]) > 1
         for tag in tags:
-            call_server(self._directory, "cluster_hand_over", *([tag] if has_several else []))
+            arguments: list[object] = [tag] if has_several else []
+            if to_node is not None and len(self._failover["members"]) > 2:  # version 1.3 rejects a node
+                arguments = [tag, to_node]
+            call_server(self._directory, "cluster_hand_over", *arguments)
 
         def is_replaced() -> bool:
             leases = [lease for lease in self._read_status()["leases"] if lease["tag"] in tags]

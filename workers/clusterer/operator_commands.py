@@ -184,8 +184,8 @@ class ClusterCommandExecutor:
             raise ClusterCommandError("No sharing tag has a virtual IP: see [cluster] tags")
         return self._lease_keeper
 
-    def _hand_over(self, tag: str = "") -> None:
-        if reason := self._get_lease_keeper().hand_over(monotonic_ms(), tag):
+    def _hand_over(self, tag: str = "", node: int = 0) -> None:
+        if reason := self._get_lease_keeper().hand_over(monotonic_ms(), tag, node):
             raise ClusterCommandError(reason)
 
     def _set_maintenance(self, status: bool) -> None:

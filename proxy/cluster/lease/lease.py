@@ -62,6 +62,7 @@ class Lease:
         self._cut_off_at = NEVER
         self._yields_until = NEVER  # after it has given the lease up for a peer
         self._wants_handover = False
+        self._successor = 0  # the node that the operator has chosen
         self._handover_at = NEVER
         self._lossy_handover_at = NEVER
         self._forced_at = NEVER
@@ -93,7 +94,7 @@ class Lease:
     def make_claim(self, now: int, epoch: int) -> Claim:
         """Return the claim to send to the peers. `epoch` is the tag's latest epoch."""
         link = make_link_report(self.seen.connectivity, self.seen.address_probes, now)
-        return Claim(self._role, self._vote, self._held_ms(now) if self.is_held else 0, epoch, link)
+        return Claim(self._role, self._vote, self._held_ms(now) if self.is_held else 0, epoch, link, self._successor)
 
     def choose_witness_request(self) -> WitnessRequest:
         """Return what to ask the witness now."""
@@ -114,9 +115,14 @@ class Lease:
 
     # -- Events ------------------------------------------------------------------------------------
 
-    def hand_over(self) -> None:
-        """Let a peer prepare, and then give up the virtual IP. The lease ends when the address has left."""
-        self._wants_handover = self.state is State.HOLDER
+    def hand_over(self, successor: int = 0) -> None:
+        """Let a peer prepare, and then give up the virtual IP. The lease ends when the address has left.
+
+        With `successor`, only that node prepares, and so it wins keepalived's election.
+        """
+        if self.state is State.HOLDER:
+            self._wants_handover = True
+            self._successor = successor
 
     def force(self, now: int) -> None:
         """Take the lease without any vote, if this node has the virtual IP or gets it within ten seconds."""
@@ -179,6 +185,8 @@ class Lease:
             self._handover_at = now
             if self.seen.has_peer_with_less_loss(now):
                 self._lossy_handover_at = now
+        if transition.target is not State.HANDING_OVER:
+            self._successor = 0
         self._wants_handover = False
         self._trial_delay_ms = _TRIAL_DELAY_MS if self.state is State.TRYING else _FIRST_TRIAL_DELAY_MS
         self.state = transition.target
@@ -219,7 +227,7 @@ class Lease:
             return None
         if seen.is_in_maintenance and not self._is_last_holder:
             return Reason.MAINTENANCE
-        holders = [peer for peer in seen.peers if seen.get_claim(peer).role == LeaseRole.HOLDING]
+        holders = [peer for peer in seen.peers if seen.get_claim(peer).is_held_against(seen.node)]
         is_peer_elected = any(
             x.node == self._vote and seen.get_claim(x).role == LeaseRole.REQUESTING for x in seen.peers
         )

@@ -7,6 +7,7 @@
          responds; and the two ages, which are all ones if nothing responds
     u8   number of claims; each: u64 tag epoch, u64 milliseconds held, u16 vote, u8 role, u8 name length, name
     since version 1.3, for each claim: u8 reach, u8 expected reach, u32 response age, u32 reach age, u8 address flags
+    since version 1.4, for each claim: u16 successor
 
 Later versions may append fields.
 """
@@ -24,6 +25,7 @@ _BEST_KNOWN_REACH: Final = 2
 _HEADER: Final = Struct("<QQBBIIB")
 _CLAIM: Final = Struct("<QQHBB")
 _LINK_REPORT: Final = Struct("<BBIIBI")
+_SUCCESSOR: Final = Struct("<H")
 _IS_RESPONSE: Final = 1
 _IS_AVAILABLE: Final = 2
 _HAS_LOST_WITNESS: Final = 4
@@ -67,6 +69,12 @@ class Claim(NamedTuple):
     held_ms: int = 0
     epoch: int = 0  # of the sharing tag
     link: LinkReport = LinkReport()
+    successor: int = 0  # the only node that may prepare to take over during a handover; 0 for any
+
+    def is_held_against(self, node: int) -> bool:
+        """Return True if the sender holds the lease, and does not offer it to `node`."""
+        is_offered_to_other = self.role == LeaseRole.HANDING_OVER and self.successor not in (0, node)
+        return self.role == LeaseRole.HOLDING or is_offered_to_other
 
 
 class LeaseMessage(NamedTuple):
@@ -93,6 +101,7 @@ class LeaseMessage(NamedTuple):
         for name, claim in self.claims.items():
             parts += _CLAIM.pack(claim.epoch, claim.held_ms, claim.vote, claim.role, len(name)), name.encode()
         parts += (_LINK_REPORT.pack(*link) for link in links)
+        parts += (_SUCCESSOR.pack(claim.successor) for claim in self.claims.values())
         return b"".join(parts)
 
     @classmethod
@@ -120,9 +129,15 @@ def _decode_claims(body: bytes, count: int, header_link: LinkReport) -> dict[str
         raise error("truncated name")
     if offset == len(body):  # from version 1.2
         return claims
-    for index, name in enumerate(claims):
-        link = LinkReport(*_LINK_REPORT.unpack_from(body, offset + index * _LINK_REPORT.size))
+    for name in claims:
+        link = LinkReport(*_LINK_REPORT.unpack_from(body, offset))
         claims[name] = claims[name]._replace(link=link._replace(reach=min(link.reach, _BEST_KNOWN_REACH)))
+        offset += _LINK_REPORT.size
+    if offset == len(body):  # from version 1.3
+        return claims
+    for name in claims:
+        claims[name] = claims[name]._replace(successor=_SUCCESSOR.unpack_from(body, offset)[0])
+        offset += _SUCCESSOR.size
     return claims
 
 

@@ -124,15 +124,18 @@ class LeaseKeeper:
         self.leases[tag].lease.force(now)
         self.request_tick()
 
-    def hand_over(self, now: int, tag: str = "") -> str:
-        """Begin to hand this node's leases, or one tag's, over to a peer. Return why that is impossible, or ""."""
+    def hand_over(self, now: int, tag: str = "", node: int = 0) -> str:
+        """Begin to hand this node's leases, or one tag's, over to `node`; to any peer if that is 0.
+
+        Return why that is impossible, or "".
+        """
         held = [each for each in self.leases.values() if each.lease.is_held and tag in ("", each.name)]
         if not held:
             return f"This node holds no lease for {tag}" if tag else "This node holds no lease"
-        if not all(each.seen.list_successors(now) for each in held):
-            return "No peer can take over: see cluster_status"
+        if not all(any(node in (0, peer.node) for peer in each.seen.list_successors(now)) for each in held):
+            return f"{f'Node {node} cannot' if node else 'No peer can'} take over: see cluster_status"
         for each in held:
-            each.lease.hand_over()
+            each.lease.hand_over(node)
         self.request_tick()
         return ""
 

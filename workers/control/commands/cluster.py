@@ -190,11 +190,15 @@ class ClusterCommands(CommandGroup):
     @command(
         changes=True,
         scope=Scope.ACTIVE_NODE,
-        parameters={"tag": "Hand over only the virtual IP of this sharing tag, on the node that has it."},
+        parameters={
+            "tag": "Hand over only the virtual IP of this sharing tag, on the node that has it.",
+            "node": "The ID of the peer that is to take over; any peer by default.",
+        },
     )
-    def cluster_hand_over(self, tag: str = "") -> str:
+    def cluster_hand_over(self, tag: str = "", node: int = 0) -> str:
         """Give the virtual IP and its lease to a peer. This node takes them back if no peer has after five seconds."""
-        return self._send_to_clusterer("hand_over", **({"tag": tag} if tag else {}))
+        arguments = {name: value for name, value in (("tag", tag), ("node", node)) if value}
+        return self._send_to_clusterer("hand_over", **arguments)
 
     @command(changes=True, scope=Scope.THIS_NODE, parameters={"status": "1 begins maintenance, and 0 ends it."})
     def cluster_maintenance(self, status: int) -> str:

@@ -9,7 +9,7 @@ from proxy.errors import BadClusterFrame
 
 AGES, U64 = st.integers(0, 2**32 - 2), st.integers(0, 2**64 - 1)
 LINKS = st.builds(LinkReport, st.integers(0, 2), st.integers(0, 2), AGES, AGES, st.integers(0, 7), AGES)
-CLAIMS = st.builds(Claim, st.sampled_from(LeaseRole), st.integers(0, 65_535), U64, U64, LINKS)
+CLAIMS = st.builds(Claim, st.sampled_from(LeaseRole), st.integers(0, 65_535), U64, U64, LINKS, st.integers(0, 65_535))
 MESSAGES = st.builds(
     LeaseMessage,
     *(U64, U64, st.dictionaries(st.text("abc-_09", min_size=1, max_size=32), CLAIMS, max_size=4)),
@@ -31,8 +31,10 @@ def test_message_survives_fields_that_a_later_version_appends(message, appended)
 
 def test_format_is_fixed_and_every_truncation_is_rejected():
     body = make_message(LinkReport(2, 2, 7, 8, 1, 9)).encode()
-    assert body == BODY_OF_VERSION_1_2 + bytes.fromhex("02 02 07000000 08000000 01 09000000")
-    for length in {*range(len(body))} - {len(BODY_OF_VERSION_1_2)}:
+    body_of_version_1_3 = BODY_OF_VERSION_1_2 + bytes.fromhex("02 02 07000000 08000000 01 09000000")
+    assert body == body_of_version_1_3 + bytes(2)
+    assert LeaseMessage.decode(body_of_version_1_3) == LeaseMessage.decode(body)
+    for length in {*range(len(body))} - {len(BODY_OF_VERSION_1_2), len(body_of_version_1_3)}:
         with pytest.raises(BadClusterFrame):
             LeaseMessage.decode(body[:length])
 

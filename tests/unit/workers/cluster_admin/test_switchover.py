@@ -17,6 +17,7 @@ class Server:
     def __init__(self):
         self.holder = self.address_holder = 1
         self.calls_on_relay = 0
+        self.nodes = (1, 2)
         self.problems, self.commands, self.looks_until_move, self.has_keepalived = [], [], 0, True
 
     def call(self, _directory, method, *params):
@@ -27,7 +28,7 @@ class Server:
         if method != "cluster_status":
             self.commands.append((method, *params))
         if method == "cluster_hand_over" and self.has_keepalived:
-            self.holder, self.looks_until_move = 3 - self.holder, 3
+            self.holder, self.looks_until_move = params[1] if params[1:] else 3 - self.holder, 3
         self.looks_until_move -= 1
         self.address_holder = self.address_holder if self.looks_until_move else self.holder
         failover = {
@@ -36,7 +37,7 @@ class Server:
             "problem_details": [{"kind": kind, "node": node, "text": text} for kind, node, text in self.problems],
             "maintenance": False,
             "leases": [{"tag": "vip", "holder": self.holder, "reason": ""}],
-            "members": [{"node_id": node, "has_virtual_ip": node == self.address_holder} for node in (1, 2)],
+            "members": [{"node_id": node, "has_virtual_ip": node == self.address_holder} for node in self.nodes],
         }
         return {"Failover": failover, "Clusters": [{"node_id": 1}]}
 
@@ -93,6 +94,15 @@ def test_switchover_to_a_node_can_be_repeated(server):
     assert server.commands == [("cluster_hand_over",)]
     with pytest.raises(SipherdError, match="there is no node 3"):
         ServiceMover(Path()).switch_over(3)
+
+
+def test_switchover_among_three_nodes_names_the_successor_and_ignores_the_third(server):
+    server.nodes = (1, 2, 3)
+    server.problems = [("maintenance", 2, "it is on")]
+    with pytest.raises(SipherdError, match="it is on"):
+        ServiceMover(Path()).switch_over(2)
+    assert ServiceMover(Path()).switch_over(3).text == "Node 3 serves now, in place of node 1."
+    assert server.commands == [("cluster_hand_over", "vip", 3)]
 
 
 def test_only_the_named_kind_of_problem_is_ignored(server):
