@@ -165,12 +165,22 @@ def upgrade_in_place(config: Path) -> None:
     print("upgraded")
 
 
-@register_subcommand("check", CONFIG_ARGUMENT)
-def check_config_and_policy(config: Path) -> None:
+@register_subcommand(
+    "check",
+    declare_argument(
+        "--as", dest="destination", type=Path, metavar="PATH", help="check the file as if it were installed there"
+    ),
+    CONFIG_ARGUMENT,
+)
+def check_config_and_policy(config: Path, destination: Path | None) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
     from workers.settings.file import load_config
+    from workers.settings.toml_file import read_config_text
 
-    settings = load_config(config)
+    if destination is None and config.parent.name.startswith("ansible-tmp-"):  # the copy that `validate` gets
+        destination = quick_commands.DEFAULT_CONFIG_FILES[-1]
+    settings = load_config(destination, text=read_config_text(config)) if destination else load_config(config)
+    config = destination or config
     from workers.settings.policy_check import check_policy
 
     script = check_policy(settings)

@@ -30,13 +30,15 @@ class UnavailableAddressError(ConfigError):
     """A configuration whose only fault is a name or an interface without an address, so a later start may succeed."""
 
 
-def load_config(path: Path, secrets: NeededSecrets = NeededSecrets.ALL) -> Config:
+def load_config(path: Path, secrets: NeededSecrets = NeededSecrets.ALL, text: str | None = None) -> Config:
     """Load the configuration file. Raise a ConfigError that lists every error in it.
 
-    A secret that is not needed gets a placeholder if its environment variable is unset.
+    A secret that is not needed gets a placeholder if its environment variable is unset. With `text`, load that as if
+    it were the file's content.
     """
     path = path.absolute()
-    text = read_config_text(path)
+    if text is None:
+        text = read_config_text(path)
     return _validate_config(path, text, parse_config_toml(path, text), secrets)
 
 

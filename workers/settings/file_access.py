@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
+from proxy.errors import ConfigError
 from workers.settings.host_values import is_host_name
 from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT, RELAY_SET_SEPARATOR
 from workers.settings.sandbox import Sandbox
@@ -44,7 +45,10 @@ def _list_read_files(config: Config) -> list[Path]:
         config.control.certificate,
         config.control.key,
     )
-    texts = iter_strings(parse_config_toml(config.path, read_config_text(config.path))) if config.path.exists() else ()
+    try:
+        texts = list(iter_strings(parse_config_toml(config.path, read_config_text(config.path))))
+    except ConfigError:  # `check --as` has loaded the file's replacement
+        texts = []
     secrets = [config.path.parent / text.removeprefix(FILE_PREFIX) for text in texts if text.startswith(FILE_PREFIX)]
     files = (config.path, config.routing.script, *pairs, *ca_files, *keys, *config.stir.paths_by_setting.values())
     return [*filter(None, files), *filter(os.path.exists, secrets)]
