@@ -92,8 +92,10 @@ class LocalServer:
 
     def restart(self) -> Response:
         """Restart systemd's unit, and wait until it serves."""
+        began_at = time.time()
         if (result := _systemctl("restart")).returncode:
-            return Response(errors=[f"`systemctl restart {_UNIT}` has failed: {result.stderr.strip()}"])
+            reason = " ".join(_read_logged_errors(began_at)) or result.stderr.strip()
+            return Response(errors=[f"`systemctl restart {_UNIT}` has failed: {reason}"])
         wait_for(lambda: check_health(self._runtime_dir).status == HealthStatus.SERVING, _RESTART_TIMEOUT_S / 2)
         return self._report("restarted")
 
@@ -237,6 +239,16 @@ def _deferring_signals() -> Iterator[None]:
 def _systemctl(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = ["systemctl", *arguments, _UNIT]
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_RESTART_TIMEOUT_S)
+
+
+def _read_logged_errors(since: float) -> list[str]:
+    """Return the distinct errors in the server's journal since a Unix time. systemctl only says that it has failed."""
+    command = ["journalctl", "--quiet", "--output=cat", "--priority=err", f"--since=@{since:.6f}"]
+    command.append(f"_SYSTEMD_UNIT={_UNIT}.service")
+    with suppress(OSError, subprocess.TimeoutExpired):
+        output = subprocess.run(command, capture_output=True, text=True, timeout=_RESTART_TIMEOUT_S).stdout
+        return list(dict.fromkeys(line.removeprefix("sipherd: ") for line in output.splitlines()))
+    return []
 
 
 def serve_agent(config: Path) -> None:

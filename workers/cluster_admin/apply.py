@@ -15,7 +15,14 @@ from typing import Any, Final, Protocol
 from proxy.errors import ConfigError, SipherdError
 from workers.cluster_admin.agent import NodeAgent
 from workers.cluster_admin.differences import DifferenceWriter
-from workers.cluster_admin.file_sets import is_ignored, list_shared_files, read_ignore_patterns, require_shared_config
+from workers.cluster_admin.file_sets import (
+    is_ignored,
+    list_certificate_files,
+    name_file,
+    read_ignore_patterns,
+    require_shared_config,
+)
+from workers.cluster_admin.history import load_stored_config
 from workers.cluster_admin.messages import NodeDescription, Request, Response, Step
 from workers.cluster_admin.node_files import Change
 from workers.cluster_admin.plan import ApplyOptions, Planner, SharingRules
@@ -114,7 +121,8 @@ class ApplyRun:
             self._lock_nodes()
             self._plan(rules)
             self._show_differences()
-            self._check_nodes()
+            if not self._options.certificates:  # a server loads those by itself, and a reload would load all edits
+                self._check_nodes()
         except SipherdError as error:
             raise SipherdError(f"{str(error).removesuffix('.')}.\nNothing has changed") from None
         if self._options.dry_run:
@@ -192,9 +200,8 @@ class ApplyRun:
                 self._nodes.remove(node)
                 self._result["skipped"].append(node.number)
 
-    def _describe_nodes(self) -> None:
-        """Read on every node all files that any node has, or had in a version."""
-        names: set[str] = set()
+    def _describe_nodes(self, names: set[str]) -> None:
+        """Read on every node the named files, and all that any node has, or had in a version."""
         external: set[str] = set()
         asked: dict[int, tuple[set[str], set[str]]] = {}
         while node := next((each for each in self._nodes if asked.get(each.number) != (names, external)), None):
@@ -220,9 +227,9 @@ class ApplyRun:
         def new_version(log: list[Version], files: FileSet) -> Version:
             return create_version(log, files, self._own.number, self._operator, time.time())
 
-        self._describe_nodes()
+        self._describe_nodes(set(rules.certificate_names))
         self._require_own_identities()
-        if not self._own.state.shared:
+        if not self._own.state.shared and self._options.needs_valid_config:
             raise SipherdError("this node's configuration has become invalid: run `sipherd check`")
         planner = Planner(self._options, rules, {node.number: node.state for node in self._nodes}, self, new_version)
         changes = planner.plan(bool(self._result["skipped"]))
@@ -242,6 +249,8 @@ class ApplyRun:
                 numbers_by_difference.setdefault(lines, []).append(str(node.number))
         for lines, numbers in numbers_by_difference.items():
             self._say("\n".join([f"On node {' and '.join(numbers)}:", *(f"  {line}" for line in lines)]))
+        if self._options.certificates:
+            return
         last = self._own.state.log[-1:]
         if not numbers_by_difference and last and not self._own.has_version:
             lines = tuple(writer.describe(last[0].files, self._own.change.after))
@@ -408,18 +417,13 @@ class ApplyRun:
 
 def apply_to_cluster(options: ApplyOptions, report: Report) -> None:
     """Run the command on the nodes of this cluster."""
-    if options.undo + options.merge + (options.to_version is not None) > 1:
-        raise SipherdError("--undo, --to-version and --merge exclude each other")
-    try:
-        config = load_config(options.config, NeededSecrets.NONE)
-    except ConfigError as error:
-        raise ConfigError([*error.errors, "Nothing has changed."]) from None
-    require_shared_config(config)
+    if options.undo + options.merge + options.certificates + (options.to_version is not None) > 1:
+        raise SipherdError("--undo, --to-version, --merge and --certificates exclude each other")
+    config = _load_own_config(options)
+    if options.certificates and config.tls.certificate is None:
+        raise SipherdError("--certificates needs [tls] certificate")
     _require_running_id(config)
     hosts, replicating = _find_peers(config, dict(options.peers))
-    directory = config.path.parent
-    names = list_shared_files(config)
-    key_name = next((name for name in names if directory / name == config.cluster.key_file), "")
     ignored_kinds = {ProblemKind.DIFFERENCE, *options.ignore}
     with ExitStack() as sessions:
         nodes = [Node(config.node.id, sessions.enter_context(closing(NodeAgent(config.path))))]
@@ -428,10 +432,27 @@ def apply_to_cluster(options: ApplyOptions, report: Report) -> None:
             nodes.append(Node(number, sessions.enter_context(closing(agent))))
         run = ApplyRun(options, nodes, lambda: ServiceMover(config.node.runtime_dir, ignored_kinds), report)
         try:
-            run.run(SharingRules(read_ignore_patterns(directory), key_name))
+            run.run(_read_sharing_rules(config))
         except KeyboardInterrupt:
             report.say("Interrupted. Run the same command again to finish.")
             raise
+
+
+def _load_own_config(options: ApplyOptions) -> Config:
+    """Return this node's configuration. If it is invalid, a stored one serves the commands that do not install it."""
+    try:
+        config = load_config(options.config, NeededSecrets.NONE)
+    except ConfigError as error:
+        if options.needs_valid_config or (stored := load_stored_config(options.config)) is None:
+            raise ConfigError([*error.errors, "Nothing has changed."]) from None
+        return stored
+    require_shared_config(config)
+    return config
+
+
+def _read_sharing_rules(config: Config) -> SharingRules:
+    key_name = name_file(config, config.cluster.key_file) if config.cluster.key_file else ""
+    return SharingRules(read_ignore_patterns(config.path.parent), key_name, list_certificate_files(config))
 
 
 def _describe_wrong_id(number: int, found: int) -> str:

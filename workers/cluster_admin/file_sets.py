@@ -87,14 +87,15 @@ def _resolve_setting(config: Config, text: str) -> Path:
     return Path(os.path.normpath(config.path.parent / text.removeprefix(FILE_PREFIX)))
 
 
-def _name_file(config: Config, path: Path) -> str:
+def name_file(config: Config, path: Path) -> str:
+    """Return the name that a file has in a version."""
     return str(path.relative_to(config.path.parent) if path.is_relative_to(config.path.parent) else path)
 
 
 def list_secret_files(config: Config) -> list[str]:
     """Return the names of the files that the configuration reads with `file:`."""
     paths = (_resolve_setting(config, text) for text in _list_strings(config) if text.startswith(FILE_PREFIX))
-    return sorted({_name_file(config, path) for path in paths})
+    return sorted({name_file(config, path) for path in paths})
 
 
 def list_used_files(config: Config) -> list[Path]:
@@ -149,8 +150,19 @@ def list_shared_files(config: Config) -> list[str]:
         elif path in certificates:
             paths.add(path)
     patterns = read_ignore_patterns(directory)
-    names = (_name_file(config, path) for path in paths)
+    names = (name_file(config, path) for path in paths)
     return sorted(name for name in names if not is_ignored(name, patterns))
+
+
+def list_certificate_files(config: Config) -> list[str]:
+    """Return the names of the certificates and keys of `[tls]`, with the directories and links that lead to them."""
+    directory = config.path.parent
+    paths: set[Path] = set()
+    for path in (each for pair in config.tls.certificate_pairs for each in (pair.certificate, pair.key) if each):
+        paths.update(_list_components(directory, path) if path.is_relative_to(directory) else [path])
+        if (target := path.resolve()).is_relative_to(directory):
+            paths.update(_list_components(directory, target))
+    return sorted(name_file(config, path) for path in paths)
 
 
 def _list_components(root: Path, path: Path) -> Iterator[Path]:

@@ -1,16 +1,21 @@
-"""`sipherd cluster versions`."""
+"""The stored versions: `sipherd cluster versions`, and the configuration of the last one."""
 
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from proxy.errors import ConfigError
 from workers.cluster_admin.file_sets import list_shared_files
 from workers.cluster_admin.node_files import NodeFiles
-from workers.cluster_admin.versions import list_changed
+from workers.cluster_admin.versions import Version, list_changed
 from workers.settings.file import load_config
 from workers.settings.secret_values import NeededSecrets
+from workers.settings.sections import Config
+from workers.settings.text_files import decode_text_file
+from workers.settings.toml_file import runtime_dir
 from workers.system.login_names import find_operator_name
 
 _MAX_LISTED_FILES: Final = 4
@@ -27,10 +32,23 @@ def store_first_version(path: Path) -> None:
             files.record_version(list_shared_files(config), config.node.id, find_operator_name())
 
 
+def load_stored_config(path: Path) -> Config | None:
+    """Return the configuration of the last version; None if there is no valid one."""
+    files = NodeFiles(path.absolute().parent, runtime_dir(path))
+    log = files.read_state().log
+    entries = log[-1].files if log else {}
+    entry = entries.get(path.name)
+    if entry is not None and entry.kind == "link":
+        entry = entries.get(entry.target)
+    for content in files.read_contents([entry.digest] if entry else []).values():
+        with suppress(ConfigError, UnicodeDecodeError):
+            return load_config(path, NeededSecrets.NONE, decode_text_file(content))
+    return None
+
+
 def list_versions(path: Path) -> dict[str, Any]:
     """Return this node's versions, the oldest first, and the files that differ from the last one."""
-    config = load_config(path, NeededSecrets.NONE)
-    files = NodeFiles(config.path.parent, config.node.runtime_dir)
+    files = NodeFiles(path.absolute().parent, runtime_dir(path))
     files.state = files.read_state()
     log = files.state.log
     rows = []
@@ -49,5 +67,13 @@ def list_versions(path: Path) -> dict[str, Any]:
                 "change": f"back to version {version.restores}" if version.restores else ", ".join(names),
             }
         )
-    edited = list_changed(log[-1].files, files.take_snapshot(list_shared_files(config)).files) if log else []
+    edited = list_changed(log[-1].files, files.take_snapshot(_list_present_files(path, log[-1])).files) if log else []
     return {"versions": rows, "edited": edited}
+
+
+def _list_present_files(path: Path, last: Version) -> list[str]:
+    """Return the names of the shared files; those of the last version while the configuration is invalid."""
+    try:
+        return list_shared_files(load_config(path, NeededSecrets.NONE))
+    except ConfigError:
+        return list(last.files)

@@ -31,6 +31,7 @@ class ApplyOptions:
     undo: bool = False
     to_version: int | None = None
     merge: bool = False
+    certificates: bool = False
     force: bool = False
     dry_run: bool = False
     show_policy: bool = False
@@ -41,6 +42,16 @@ class ApplyOptions:
     ssh: str = "ssh"
     sudo: bool = False
 
+    @property
+    def is_return(self) -> bool:
+        """True if the command goes back to a stored version."""
+        return self.undo or self.to_version is not None
+
+    @property
+    def needs_valid_config(self) -> bool:
+        """True if the command installs this node's present configuration."""
+        return not (self.is_return or self.certificates)
+
 
 @dataclass(frozen=True)
 class SharingRules:
@@ -48,6 +59,7 @@ class SharingRules:
 
     ignore_patterns: Iterable[str] = ()
     key_name: str = ""  # that of the cluster's key
+    certificate_names: Iterable[str] = ()
 
 
 class ContentSource(Protocol):
@@ -84,7 +96,7 @@ class Planner:
         self._writer = DifferenceWriter(contents.read, options.config.name, options.show_policy)
         # A version removes the files that an earlier one had, but none that still exists here without being shared.
         versioned = {name for node in nodes.values() for version in node.log for name in version.files}
-        unshared = self._own.files.keys() - self._own.shared
+        unshared = self._own.files.keys() - (self._own.shared or self._own.files)
         self._removable = {name for name in versioned - unshared if not os.path.isabs(name)}
 
     def plan(self, has_skipped_nodes: bool) -> dict[int, Change]:
@@ -92,8 +104,9 @@ class Planner:
         if self._options.merge:
             self._merge_ignore_patterns()
         own_files = self._read_shared_files(self._own)
-        is_return = self._options.undo or self._options.to_version is not None
-        if is_return:
+        if self._options.certificates:
+            log, objections = self._plan_renewal()
+        elif self._options.is_return:
             log, objections = self._plan_return(own_files, has_skipped_nodes)
         else:
             log, objections = self._plan_update(own_files)
@@ -102,7 +115,7 @@ class Planner:
             objections += self._find_hazards(number, change)
             if names := list_exposed_files(change.before, change.after):
                 self.warnings.append(f"all users of node {number} get access to {', '.join(names)}")
-        objections += self._compare_external_files(may_object=not is_return and not self._options.force)
+        objections += self._compare_external_files(self._options.needs_valid_config and not self._options.force)
         if objections and not self._options.force:
             raise SipherdError("\n".join(objections))
         return changes
@@ -227,7 +240,8 @@ class Planner:
                 continue  # it is no longer shared, but stays
             if any(each.get(name) == files.get(name) for each in missed):
                 continue  # another node has applied the same
-            if version := find_reverted_version(node.log, name, files.get(name), is_own, self._merge_contents):
+            version = find_reverted_version(node.log, name, files.get(name), is_own, self._merge_contents)
+            if version and not self._is_reverted_everywhere(version, name, files):
                 yield (
                     f"{name} on node {number} would take back version {version.number}, "
                     f"which {version.operator} has applied on node {version.node}:"
@@ -235,6 +249,12 @@ class Planner:
                 yield from self._describe(last, files, [name])
                 yield "If that is an accident, as after `git stash`, put the change back into the file."
                 yield "To take it back, use --undo or --to-version, or add --force."
+
+    def _is_reverted_everywhere(self, version: Version, name: str, files: FileSet) -> bool:
+        """Return True if all nodes have installed a version, and now have the same edit, as after a deployment."""
+        return bool(self._peers) and all(
+            _contains(node.log, version) and node.files.get(name) == files.get(name) for node in self._nodes.values()
+        )
 
     def _object_to_exposed_secrets(self, new: FileSet) -> Iterable[str]:
         """Yield an objection for each file with secrets that no node's last version has opened to all users."""
@@ -304,6 +324,24 @@ class Planner:
         is_key = any(b"-----BEGIN " in content for content in (ours, theirs))
         merged = None if is_key else merge_lines(ours, base, theirs)
         return None if merged is None else self._contents.add(merged)
+
+    # -- only this node's certificates become the new version --------------------------------------
+
+    def _plan_renewal(self) -> tuple[list[Version], list[str]]:
+        log, _ = self._join_logs()
+        names = set(self._rules.certificate_names)
+        others = {name: entry for name, entry in self._read_last_files(self._own).items() if name not in names}
+        for number, node in self._nodes.items():
+            theirs = {name: entry for name, entry in self._read_last_files(node).items() if name not in names}
+            if not node.log or not _has_same_contents(others, theirs):
+                raise SipherdError(f"node {number} has another version, or none: first run `sipherd cluster apply`")
+        files = others | self._select_shared({name: entry for name, entry in self._own.files.items() if name in names})
+        if self._select_shared(log[-1].files) != files:
+            log = [*log, self._new_version(log, files)]
+        return log, list(self._object_to_exposed_secrets(self._select_certificates(files)))
+
+    def _select_certificates(self, files: FileSet) -> FileSet:
+        return {name: entry for name, entry in files.items() if name in self._rules.certificate_names}
 
     # -- an earlier version becomes the new one ----------------------------------------------------
 
@@ -391,6 +429,9 @@ class Planner:
         # A directory stays if it has files that only this node has.
         kept = {str(parent) for name in node.files.keys() - before.keys() for parent in Path(name).parents}
         before = {name: entry for name, entry in before.items() if name in after or name not in kept}
+        if self._options.certificates:
+            before = self._select_certificates(before)
+            after = self._select_certificates(after)
         links = self._own.foreign_links if node is not self._own else {}
         return Change(before=before, after=after, log=log, foreign_links=links, is_unfinished=True)
 

@@ -21,6 +21,7 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame
+from proxy.shm.node_health import INVALID_FILES_KEY, read_health_indicator
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.homes import HomeDirectory
 from workers.clusterer.lease.status import describe_leases, find_lease_faults, list_addresses_of_silent_holders
@@ -30,6 +31,7 @@ from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, UNCOMPARED_ROWS_TEXT, list_health_problems
 from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
+from workers.settings.certificates import stat_tls_files
 from workers.settings.config_warnings import without_ignored
 from workers.settings.sections import Config
 from workers.system import keepalived
@@ -41,7 +43,6 @@ from workers.system.version import VERSION
 REPORT_INTERVAL_MS: Final = 2_000
 WARNING_DELAY_MS: Final = 10_000  # a restart, or a reload of one node after the other, causes no warning
 _REPORT_TTL_MS: Final = 10_000
-_FINGERPRINT_INTERVAL_MS: Final = 30_000  # certificates change without a reload
 _EMPTY_REPORT: Final = NodeReport()
 
 
@@ -56,7 +57,8 @@ class FailoverReadiness:
         self._has_ssh = has_ssh_client()
         self._peer_reports: dict[int, tuple[NodeReport, int]] = {}  # with their expiry times
         self._fingerprinted_config: Config | None = None
-        self._next_report_at = self._next_fingerprint_at = 0
+        self._fingerprinted_certificates: object = None
+        self._next_report_at = 0
         self._problem_since: dict[str, int] = {}
         topology.cluster_created_callbacks.append(
             lambda cluster: cluster.register_frame_handler(FrameKind.NODE_REPORT, self._on_report_frame)
@@ -139,8 +141,10 @@ class FailoverReadiness:
 
     def _build_report(self, now: int) -> NodeReport:
         context, config, fingerprints = self._context, self._context.config, self._own_report.fingerprints
-        if config is not self._fingerprinted_config or now >= self._next_fingerprint_at:
-            self._fingerprinted_config, self._next_fingerprint_at = config, now + _FINGERPRINT_INTERVAL_MS
+        certificates = stat_tls_files(config.tls)  # they change without a reload
+        if config is not self._fingerprinted_config or certificates != self._fingerprinted_certificates:
+            self._fingerprinted_config = config
+            self._fingerprinted_certificates = certificates
             fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
         addresses = [tag.address for tag in config.cluster.tags.values() if tag.address]
         runs_vrrp = bool(addresses) and keepalived.is_vrrp_running()
@@ -155,6 +159,9 @@ class FailoverReadiness:
         uses_relay = bool(config.media.rtpengine or config.media.table)
         for text in find_service_faults(SystemdUnits(), uses_relay, keepalived.TRACK_FILE.exists()):
             faults.append(NodeFault(ProblemKind.SERVICE, text))
+        if read_health_indicator(context.tables.periodic_task_runs, INVALID_FILES_KEY):
+            text = "the server would not start again, because its configuration or policy has an error"
+            faults.append(NodeFault(ProblemKind.SERVICE, f"{text}: run `sipherd check` there"))
         return NodeReport(
             version=VERSION,
             python=sys.implementation.cache_tag,

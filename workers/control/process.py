@@ -25,6 +25,7 @@ from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
 from workers.control.operators import CLUSTER_INTERFACE, SOCKET_INTERFACE, Operator, identify_local_operator
+from workers.control.start_check import StartCheck
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PEER_NODE_MEMBER, RUNNING_SETTINGS_METHOD
 from workers.settings.reloadable import restart_only_settings
@@ -74,6 +75,8 @@ async def _serve(process_context: ChildProcessContext) -> None:
         loop.add_reader(wakeup_listener.fileno(), on_wakeup)
         monitor_task = loop.create_task(endpoint.commands.warning_monitor.run(endpoint.child_process_runner))
         tasks = [monitor_task, *(task for _, task in http_servers)]
+        if process_context.config.cluster.is_clustering_enabled:
+            tasks.append(loop.create_task(StartCheck(process_context).run(endpoint.child_process_runner)))
         process_context.log.debug("control process started")
         while not stop_event.is_set():
             process_context.heartbeat()

@@ -5,10 +5,11 @@ from __future__ import annotations
 import shutil
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest.mock import patch
 
 from workers.cli.script_output import ChangeReport
 from workers.cluster_admin.agent import NodeAgent
-from workers.cluster_admin.apply import ApplyRun, Node
+from workers.cluster_admin.apply import ApplyRun, Node, apply_to_cluster
 from workers.cluster_admin.file_sets import read_ignore_patterns
 from workers.cluster_admin.history import store_first_version
 from workers.cluster_admin.messages import Request, Response
@@ -150,6 +151,18 @@ class SimulatedCluster:
             nodes = [Node(each, sessions.enter_context(closing(_Session(self.nodes[each])))) for each in numbers]
             run = ApplyRun(ApplyOptions(own.config, **options), nodes, lambda: self, self.report)
             run.run(SharingRules(read_ignore_patterns(own.directory), "cluster.key"))
+        return self.report.fields
+
+    def run_command(self, **options) -> dict:
+        """Like `apply` on node 1, but with the part of the command that reads the configuration."""
+        self.report = ChangeReport(as_json=True)
+        with patch.multiple(
+            "workers.cluster_admin.apply",
+            NodeAgent=lambda _: _Session(self.nodes[1]),
+            SshAgent=lambda _, host, *__: _Session(self.nodes[int(host[-1])]),
+            _find_peers=lambda config, _: ({x: config.cluster.peers[x].host for x in self.nodes if x != 1}, set()),
+        ):
+            apply_to_cluster(ApplyOptions(self.nodes[1].config, **options), self.report)
         return self.report.fields
 
     def runs(self, files: dict) -> bool:

@@ -1,0 +1,39 @@
+"""The tutorial's pair with edits on its disks that are unfinished or wrong."""
+
+import ssl
+
+import pytest
+
+from loadtests.machine.namespaces import VIRTUAL_IP
+from loadtests.nodes.servers import wait_for
+from tests.support.servers.tutorial_pair import tutorial_pair
+
+
+def list_problems(node):
+    return [text for text in node.ctl("cluster_status")["Failover"]["problems"] if "would not start again" in text]
+
+
+@pytest.mark.compiled
+def test_renewal_ignores_them_and_a_typing_error_is_reported_and_undone(tmp_path):
+    with tutorial_pair(tmp_path, "\n[workers]\nudp = 1\ndrain_seconds = 1\n") as pair:
+        pair.start()
+        node = pair.standby
+        policy = node.directory / "routing.py"
+        finished = policy.read_text()
+        policy.write_text(f"{finished}\nUNFINISHED = 1\n")
+        node.install_certificate()
+        assert "reloaded" not in node.sipherd("sipherd cluster apply --certificates")
+        wait_for(lambda: ssl.get_server_certificate((VIRTUAL_IP, 5061)) == (node.directory / "tls.crt").read_text())
+        assert (pair.active.directory / "routing.py").read_text() == finished
+        pair.wait_until_ready()  # the false alarm: a valid edit is no problem
+
+        policy.write_text(finished)
+        for each in pair.nodes:
+            with (each.directory / "sipherd.toml").open("a") as file:
+                file.write("lisen = 1\n")
+        wait_for(lambda: len(list_problems(node)) == 2)
+        assert "service: on node 1" in node.sipherd("sipherd cluster status", status=2)
+        assert "since the last version: sipherd.toml." in node.sipherd("sipherd cluster versions")
+        node.sipherd("sipherd cluster apply --undo")
+        pair.wait_until_ready()
+        assert not any(each.count_tracebacks() for each in pair.nodes)
