@@ -172,7 +172,7 @@ def upgrade_in_place(config: Path) -> None:
     ),
     CONFIG_ARGUMENT,
 )
-def check_config_and_policy(config: Path, destination: Path | None) -> None:
+def check_config_and_policy(config: Path, destination: Path | None = None) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
     from workers.settings.file import load_config
     from workers.settings.toml_file import read_config_text
