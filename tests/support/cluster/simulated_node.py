@@ -29,6 +29,7 @@ from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address, parse_address
 from proxy.storage import queries
 from tests.support.cluster.simulated_machine import Crash, Machine
+from tests.support.cluster.simulated_users import install_simulated_users
 from workers.clusterer.process import ClustererProcess
 from workers.control.election import PRIORITY_IF_NOT_SERVING
 from workers.control.health import HealthCheckResult, HealthStatus, apply_lease
@@ -290,6 +291,8 @@ class SimulatedNode:
             self._processes[role] = StorageProcess(context)
         else:
             self._processes[role] = self._start_worker(context)
+            if STORAGE not in self.helpers:
+                install_simulated_users(self._processes[role].worker_context)
         self._wake(role, WAKE_UP_S)
 
     def kill_process(self, role: str) -> None:

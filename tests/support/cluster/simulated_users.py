@@ -1,0 +1,20 @@
+"""The users of a simulated node that has no database: every number of the provider, with the default settings."""
+
+from __future__ import annotations
+
+from loadtests.reliability.ledger.agent import DOMAIN
+from loadtests.reliability.ledger.traffic import SUBSCRIBER_PREFIX
+from proxy.core.context import WorkerContext
+from proxy.features.auth.directory import UserDirectory
+from workers.testing.fake_users import FakeUsers
+
+
+class _EveryNumber(dict):
+    def __contains__(self, name: object) -> bool:
+        return str(name).startswith(SUBSCRIBER_PREFIX)
+
+
+def install_simulated_users(worker: WorkerContext) -> None:
+    """Let `find_user` and `user.settings` complete at once, as they do when all users are cached."""
+    users = FakeUsers(_EveryNumber(), DOMAIN)
+    worker.features[UserDirectory] = UserDirectory(worker, None, users.run_directory_query, True)
