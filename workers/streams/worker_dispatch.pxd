@@ -21,6 +21,7 @@ cdef class WorkerDispatcher:
     cdef readonly CallIdToWorkerMap call_id_shard_table
     cdef readonly Counters counters
     cdef readonly list draining_workers
+    cdef set _serving_workers
     cdef readonly dict inboxes_to_wake
     cdef readonly object seen_worker_table_version
     cpdef dispatch(self, uint32_t call_id_hash, int listener, Address source, long long received_ns,
@@ -29,6 +30,6 @@ cdef class WorkerDispatcher:
     @cython.locals(worker_index=int, inbox=InterProcessQueue)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)
-    @cython.locals(worker_index=int, draining_calls=CallIdsOfDrainingWorker)
+    @cython.locals(worker_index=int, shard_owner=int, draining_calls=CallIdsOfDrainingWorker)
     cdef int _find_owning_worker(self, uint32_t call_id_hash) except -1
     cpdef wake_workers(self)

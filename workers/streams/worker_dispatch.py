@@ -32,6 +32,7 @@ class WorkerDispatcher:
         self.call_id_shard_table = process_context.tables.worker_by_call_id_shard
         self.counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.draining_workers: list[tuple[int, CallIdsOfDrainingWorker]] = []
+        self._serving_workers: set[int] = set()  # as of the same version of the worker table
         self.inboxes_to_wake: dict[int, InterProcessQueue] = {}
         self.seen_worker_table_version = -1
 
@@ -40,6 +41,7 @@ class WorkerDispatcher:
         version = self.worker_table.latest_command_number
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
+            self._serving_workers = set(self.worker_table.serving_slots())
             self.draining_workers = [
                 (n, get_call_ids_of_draining_worker(self.process_context, n))
                 for n in self.worker_table.draining_slots()
@@ -72,10 +74,13 @@ class WorkerDispatcher:
             self.counters.add(IPC_MESSAGES_LOST_TO_FULL_INBOX, 1)
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
+        shard_owner = self.call_id_shard_table.owning_worker(call_id_hash)
+        if shard_owner not in self._serving_workers:  # it has just replaced a worker, which may still have this call
+            self.refresh_draining_workers()
         for worker_index, draining_calls in self.draining_workers:
             if draining_calls.contains_call(call_id_hash):
                 return worker_index
-        return self.call_id_shard_table.owning_worker(call_id_hash)
+        return shard_owner
 
     def wake_workers(self) -> None:
         """Wake the workers whose inboxes have received messages, if they are asleep."""

@@ -198,6 +198,21 @@ def test_worker_started_after_sender_receives_messages(context):
     assert counted == [10 - lost, lost]
 
 
+def test_streams_process_notices_a_reload_with_the_first_message(context):
+    """A response over TCP is not retransmitted, so it must not go to the new worker while the old one awaits it."""
+    tables, streams = context.tables, WorkerDispatcher(context)
+    streams.refresh_draining_workers()
+    tables.prepare_worker_slot(5, context.config.node.runtime_dir, 65_536)
+    tables.worker_table.init_slot(5, 2, WorkerCommand.SERVE)
+    tables.worker_table.set_command(0, WorkerCommand.DRAIN)
+    tables.worker_table.increment_command_number()
+    tables.calls_of_draining_workers[0].add(hash_call_id(b"old"))
+    tables.worker_by_call_id_shard.distribute_shards([5])
+    for call_id in (b"old", b"new"):
+        streams.dispatch(hash_call_id(call_id), FIRST_STREAM_LISTENER_ID, parse_address(b"192.0.2.1", 5060), 9, call_id)
+    assert [[data for *_, data in tables.inbox(slot).pop_batch(9)] for slot in (0, 5)] == [[b"old"], [b"new"]]
+
+
 def test_messages_rejected_by_full_inbox_are_retried_in_order(context):
     deliveries = RetryingInboxSender(context)
     inbox = context.tables.inbox(0)
