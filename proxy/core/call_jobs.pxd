@@ -4,6 +4,7 @@ from proxy.transaction.timer_heap cimport Timer, TimerHeap
 
 cdef class CallJob:
     cdef readonly object worker
+    cdef readonly bytes key
     cdef readonly bint is_running
     cdef JobRunner _runner
     cdef object _coroutine, _queued_with
@@ -13,13 +14,15 @@ cdef class CallJob:
     cpdef cancel(self)
     @cython.locals(is_suspended=bint)
     cpdef step(self)
+    cdef _mark_as_running(self)
     cdef _queue_after(self, double delay_s)
     cdef _stop_waiting(self)
 
 @cython.final
 cdef class JobRunner:
     cdef readonly TimerHeap timers
-    cdef public object call_soon, read_queue_delay_s
+    cdef public object call_soon, read_queue_delay_s, owns_call
+    cdef readonly dict single_call_jobs
     cdef object _worker, _awaiting_since
     cdef list _queues
     cdef Py_ssize_t _queued_count

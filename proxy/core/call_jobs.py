@@ -1,7 +1,8 @@
 """Runs the coroutines with which a worker works on its calls: media moves, recordings, due dialogs and takeover scans.
 
 A job compares what is wanted with what is stored, and corrects the difference. So it may be cancelled at any `await`,
-and another worker or node can start it again (rule R38 in ARCHITECTURE.md).
+and another worker or node can start it again (rule R38 in ARCHITECTURE.md). A job of one call runs only in the worker
+that owns the call, which changes after a reload or an upgrade.
 
 A job that has slept waits in the queue of its `Priority`. A job that has awaited a response continues at once, because
 the parties may be waiting for its next message.
@@ -41,10 +42,14 @@ _SUSPENSION: Final = _Suspension()
 
 
 class CallJob:
-    """One coroutine that a `JobRunner` runs. A subclass implements `run`, which awaits only `sleep` and `wait`."""
+    """One coroutine that a `JobRunner` runs. A subclass implements `run`, which awaits only `sleep` and `wait`.
 
-    def __init__(self, worker: WorkerContext) -> None:
+    A job that works on one call has that call's dialog `key`, and implements `start_at_owner`.
+    """
+
+    def __init__(self, worker: WorkerContext, key: bytes = b"") -> None:
         self.worker = worker
+        self.key = key
         self._runner = worker.features[JobRunner]
         self.is_running = False  # from the job's start until its end, after which it may be started again
         self._coroutine: Coroutine[Any, None, None] | None = None  # created by the first step
@@ -70,6 +75,14 @@ class CallJob:
     def on_finished(self) -> None:
         """Forget the job, which has returned, failed or been cancelled."""
 
+    def list_dialog_keys(self) -> list[bytes]:
+        """Return the dialogs that must stay in one worker with this job: its call, and any that it has opened."""
+        return [self.key]
+
+    def start_at_owner(self) -> None:
+        """Ask the worker that now owns the call to start this job, which has been cancelled here."""
+        raise NotImplementedError
+
     @property
     def is_wake_requested(self) -> bool:
         """True if `wake` has been called since the last `sleep`."""
@@ -93,13 +106,18 @@ class CallJob:
 
     def start(self, delay_s: float = 0.0) -> None:
         """Start the job after a delay, and in any case after the current event has been handled."""
-        self.is_running = True
+        self._mark_as_running()
         self._queue_after(delay_s)
 
     def start_now(self) -> None:
         """Start the job, and take its first step before returning."""
-        self.is_running = True
+        self._mark_as_running()
         self.step()
+
+    def _mark_as_running(self) -> None:
+        self.is_running = True
+        if self.key:
+            self._runner.single_call_jobs[self] = None
 
     def wake(self, within_s: float = 0.0) -> None:
         """End the job's current or next `sleep` within this time."""
@@ -117,11 +135,22 @@ class CallJob:
             running, self._coroutine, self.is_running = self._coroutine, None, False
             self._stop_waiting()
             self._runner.release(self)
+            self._runner.single_call_jobs.pop(self, None)
             if running is not None:
                 running.close()
             self.on_finished()
 
     # -- for the runner and the awaited operations ------------------------------------------------
+
+    @property
+    def is_awaiting_response(self) -> bool:
+        """True during `wait`."""
+        return self._operation is not None
+
+    def hand_over(self) -> None:
+        """Cancel the job, and have the call's owner continue it."""
+        self.cancel()
+        self.start_at_owner()
 
     def resume(self, operation: AsyncOperation) -> None:
         """Continue the job, because the operation that it awaits is done."""
@@ -129,6 +158,9 @@ class CallJob:
 
     def step(self) -> None:
         """Run the coroutine until it has to wait."""
+        if self.key and self.is_running and not self._runner.owns_call(self.key):
+            self.hand_over()
+            return
         is_suspended = False
         try:
             while not is_suspended and self.is_running:
@@ -186,6 +218,8 @@ class JobRunner:
         # Has its argument called once, soon. An event loop replaces this with a way that does not sleep first.
         self.call_soon: Callable[[Callable[[], bool]], object] = self._call_by_timer
         self.read_queue_delay_s: Callable[[], float] = float  # how late the worker handles its messages; by default 0
+        self.owns_call: Callable[[bytes], bool] = bool  # gets a dialog key; by default this worker owns all calls
+        self.single_call_jobs: dict[CallJob, None] = {}  # the running jobs that have a `key`
         self._peak_queue_delay_s = 0.0
         self._queue_delay_read_at = 0.0
 

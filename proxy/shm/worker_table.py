@@ -8,7 +8,7 @@ worker acknowledges it.
 Layout of `workers.table`: u32 version and u32 stopping flag at 4096, then 192 slots of 64 bytes
 from 4160. A slot has u32 generation, u32 command, u32 phase, u32 acknowledged version and u32
 active calls. At 24 follows the u64 mask of the listeners that the worker still reads, and then the
-u64 baseline of its sockets' drop count.
+u64 baseline of its sockets' drop count. At 40 follows the u32 generation again if the worker hands its jobs over.
 
 A worker that is being replaced first adds the Call-ID hashes of its transactions to its set of
 draining calls (draining_calls.py). It then reports that it is draining. From then on, other workers
@@ -44,6 +44,7 @@ _ACKED_COMMANDS_VERSION_OFFSET: Final = 12
 _ACTIVE_CALLS_OFFSET: Final = 16
 _RETAINED_LISTENER_MASK_OFFSET: Final = 24
 _SOCKET_DROP_BASELINE_OFFSET: Final = 32
+_JOB_HANDOVER_OFFSET: Final = 40
 _SOCKET_DROP_BASELINE_UNSET: Final = 1 << 63  # marks an unset drop count
 _MASK64: Final = (1 << 64) - 1
 
@@ -190,6 +191,11 @@ class WorkerTable:
             return None
         return baseline if baseline < _SOCKET_DROP_BASELINE_UNSET else baseline - _MASK64 - 1
 
+    def announce_job_handover(self, worker_slot: int) -> None:
+        """Tell later workers that this one will pass a call's jobs on together with the call."""
+        # The generation is the mark, because a supervisor of release 1.3 would not reset a flag.
+        self.arena.put_u32(_slot_offset(worker_slot) + _JOB_HANDOVER_OFFSET, self.generation(worker_slot))
+
     def acknowledge_supervisor_commands(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
         self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_COMMANDS_VERSION_OFFSET, version)
@@ -231,6 +237,14 @@ class WorkerTable:
         for an empty slot.
         """
         return self.arena.u32(_slot_offset(worker_slot) + _WORKER_GENERATION_OFFSET)
+
+    def hands_over_jobs(self, worker_slot: int) -> bool:
+        """Return False for a worker of release 1.3 or earlier, which keeps its jobs until it exits."""
+        return self.arena.u32(_slot_offset(worker_slot) + _JOB_HANDOVER_OFFSET) == self.generation(worker_slot)
+
+    def list_generation_slots(self, generation: int) -> list[int]:
+        """Return the slots of a generation that is still in use, including those whose workers have exited."""
+        return [slot for slot in range(MAX_WORKER_SLOTS) if self.generation(slot) == generation]
 
     def list_states(self) -> dict[int, tuple[WorkerCommand, WorkerPhase]]:
         """Return the command and the phase of each slot that has a worker."""

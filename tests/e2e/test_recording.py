@@ -1,4 +1,4 @@
-"""An operator starts, reads and pauses a recording of a running server, by command and by REST."""
+"""An operator starts, reads and pauses a recording of a running server, and reloads the server during recordings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone
+from tests.support.servers import load_runs
 from tests.support.servers.rtp import RtpEndpoint, establish_media_call, relay_settings
+from tests.support.sizes import sized
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]
 
@@ -90,3 +92,8 @@ def test_call_in_b2bua_mode_is_controlled_by_the_call_id_of_the_callee(tmp_path)
         assert request("PUT", {"paused": False}) == (200, {"paused": False})
         assert server.ctl("recording_start", dialog_id=call_id, recorders="tapes") == "OK"
         assert request("GET")[1]["pauses"] == 1
+
+
+@pytest.mark.parametrize("how", sized(["reload"], full=["reload", "upgrade", "nothing"]))
+def test_replacing_the_workers_harms_no_recorded_call(how):
+    assert load_runs.run("reliability.recorded_reloads", "--how", how)["problems"] == []

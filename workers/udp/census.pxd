@@ -12,5 +12,5 @@ cdef Py_ssize_t _PREFETCH_DISTANCE
 @cython.final
 cdef class TransactionCensus:
     cdef readonly Py_ssize_t pending_count, pending_invite_count
-    @cython.locals(buckets=list, index=Py_ssize_t, transaction=Transaction)
+    @cython.locals(buckets=list, index=Py_ssize_t, transaction=Transaction, is_pending=bint, is_completed_ping=bint)
     cdef _scan(self, TransactionTable table, bint is_server, CallIdsOfDrainingWorker calls)

@@ -24,7 +24,10 @@ _PREFETCH_DISTANCE = 64  # in buckets, of which most are empty
 
 
 class TransactionCensus:
-    """A snapshot of a transaction layer. `calls` receives the Call-ID hash of each transaction."""
+    """A snapshot of a transaction layer. `calls` receives the Call-ID hash of each transaction.
+
+    That excludes our own completed OPTIONS, because pings would keep a call in a draining worker for ever.
+    """
 
     def __init__(self, layer: TransactionLayer, calls: CallIdsOfDrainingWorker | None = None) -> None:
         self.pending_count = self.pending_invite_count = 0  # without a final response; the latter only as server
@@ -37,10 +40,12 @@ class TransactionCensus:
             prefetch_item(buckets, (index + _PREFETCH_DISTANCE) & table.bucket_mask)
             transaction = buckets[index]
             while transaction is not None:
-                if transaction.state < _STATE_COMPLETED:
+                is_pending = transaction.state < _STATE_COMPLETED
+                if is_pending:
                     self.pending_count += 1
                     if is_server and transaction.method == "INVITE":
                         self.pending_invite_count += 1
-                if calls is not None:
+                is_completed_ping = not is_server and not is_pending and transaction.method == "OPTIONS"
+                if calls is not None and not is_completed_ping:
                     calls.add(transaction.call_id_hash or datagram_call_id_hash(transaction.datagram))
                 transaction = transaction.next_in_bucket

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from workers.udp.counter_publisher import WorkerCounterPublisher
     from workers.udp.dispatch import DrainingWorker
     from workers.udp.event_loop import WorkerEventLoop
+    from workers.udp.job_handover import JobHandover
 
 _HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
@@ -79,6 +80,7 @@ class WorkerLifecycle:
         self.pending_invite_count = 0  # INVITEs without a final response
         # called when rejecting starts or stops
         self.on_request_rejection_change = on_request_rejection_change
+        self.job_handover: JobHandover | None = None  # None without dialog tracking
 
     # -- before serving ----------------------------------------------------------------------------
 
@@ -152,6 +154,8 @@ class WorkerLifecycle:
             self.worker_table.last_kernel_drop_count(self.worker_index)
         )
         self.worker_table.set_socket_drop_baseline(self.worker_index, drop_baseline)
+        if self.job_handover is not None:
+            self.job_handover.serving_since_ms = self.worker.wall_ms
         self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
 
     def _set_sockets_to_read(self, sockets: list[Any]) -> None:
@@ -175,12 +179,9 @@ class WorkerLifecycle:
         dispatch.call_id_shard_table = dispatch.call_id_shard_table.copy()
         draining_calls = self.process_context.tables.calls_of_draining_workers[self.worker_index]
         assert draining_calls is not None
-        self.event_loop.call_id_publisher_while_draining = DrainingCallRegistry(
-            draining_calls, self.worker.transaction_layer
-        )
-        self.event_loop.once_per_second_tasks.append(
-            self.event_loop.call_id_publisher_while_draining.remove_finished_calls
-        )
+        registry = DrainingCallRegistry(draining_calls, self.worker.transaction_layer, self.job_handover)
+        self.event_loop.call_id_publisher_while_draining = registry
+        self.event_loop.timeout_check_callbacks.append(registry.tick)
 
     def on_worker_table_change(self) -> None:
         """Update this worker after the shared table of worker states has changed, for example
@@ -234,7 +235,7 @@ class WorkerLifecycle:
             return
         if size < _MANY_TRANSACTIONS and (registry.census.pending_count or size > previous_size):
             registry.census = TransactionCensus(layer)
-        self.census = registry.census  # the registry renews it every second
+        self.census = registry.census  # the registry renews it with each sweep
 
     def count_unfinished_requests(self) -> int:
         """Return the number of requests that still await a response in this worker.

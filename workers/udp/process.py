@@ -71,6 +71,7 @@ from workers.udp.due_dialogs import RoutineDialogs, UrgentDialogs
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.garbage import CycleCollector, MemoryGuard, run_with_memory_reserve
 from workers.udp.gateways import GatewayConfigUpdater
+from workers.udp.job_handover import JobHandover
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
@@ -466,6 +467,7 @@ class UdpWorker:
             runner = self.worker_context.features[JobRunner]
             runner.call_soon = partial(self.loop.background_steps.__setitem__, runner)
             runner.read_queue_delay_s = lambda: self.loop.queue_delay_ns / 1e9
+            self.lifecycle.job_handover = JobHandover(self.process_context, self.worker_context)
             arguments = self.loop.proxy_core, tracker.store.table, handlers[InternalMessage.DIALOG_TIMER_EXPIRED]
             handlers[InternalMessage.DIALOG_TIMER_EXPIRED] = UrgentDialogs(*arguments).add
             handlers[InternalMessage.ROUTINE_DIALOGS_DUE] = RoutineDialogs(*arguments).add_encoded

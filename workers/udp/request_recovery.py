@@ -101,8 +101,8 @@ class RequestRecoveryAfterCrash:
         """Run the periodic work: react to a failover by taking over or giving up pending requests,
         and delete the stored requests that have expired.
         """
-        if self._is_busy_by_predecessor and self._has_busy_predecessor_exited():
-            self._take_over_requests()
+        if self._is_busy_by_predecessor:
+            self._take_over_from_exited_predecessors()
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
             if self.is_waiting_for_cluster_sync:
@@ -126,8 +126,20 @@ class RequestRecoveryAfterCrash:
         has_all_peers = self.cluster_state is None or self.cluster_state.peer_sync_state() == PEERS_IN_SYNC
         if not (is_planned and has_all_peers and self._is_synced()):
             self._take_over_requests()
-        elif MediaAnchor in self.proxy_core.worker.features:  # a command can start a recording under any policy
-            self._scan_dialogs(self._handle_answered_calls(FLAG_RECORDED))  # their jobs end with the previous worker
+        else:
+            self._resume_recordings()
+
+    def _resume_recordings(self) -> None:
+        """Start the jobs of the recorded calls that no replaced worker has. Nothing else would remind this worker."""
+        if MediaAnchor in self.proxy_core.worker.features:  # a command can start a recording under any policy
+            self._scan_dialogs(self._handle_answered_calls(FLAG_RECORDED))
+
+    def _take_over_from_exited_predecessors(self) -> None:
+        predecessor_count = len(self._is_busy_by_predecessor)
+        if self._has_busy_predecessor_exited():
+            self._take_over_requests()
+        elif len(self._is_busy_by_predecessor) < predecessor_count:
+            self._resume_recordings()
 
     def _has_busy_predecessor_exited(self) -> bool:
         """Return True if a replaced worker has crashed or been stopped with unfinished requests since the last call."""

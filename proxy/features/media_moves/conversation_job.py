@@ -30,9 +30,8 @@ class ConversationJob(CallJob):
     conversation: Conversation  # read again after each `await`
 
     def __init__(self, media: MediaAnchor, key: bytes) -> None:
-        super().__init__(media.worker)
+        super().__init__(media.worker, key)
         self.media = media
-        self.key = key
         self.legs = media.worker.features[Legs]
 
     def refresh(self) -> bool:
@@ -45,6 +44,11 @@ class ConversationJob(CallJob):
             return False
         self.conversation = Conversation(self.legs.tracker, call)
         return True
+
+    def start_at_owner(self) -> None:
+        """Have the call's owner check it, which continues a stored move or remedy."""
+        if (call := self.legs.client.load_owned_dialog(self.key)) is not None and call.is_live:
+            self.media.mover.request_check(call)
 
     @property
     def is_hanging_up(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -34,9 +35,8 @@ class _RecordingJob(CallJob):
     """Repeats the step of one call until its recording has ended."""
 
     def __init__(self, recordings: Recordings, key: bytes) -> None:
-        super().__init__(recordings.worker)
+        super().__init__(recordings.worker, key)
         self._recordings = recordings
-        self._key = key
         self.has_event = True  # False while the next step only repeats the checks
         self.recording_step = RecordingStep(recordings.legs, key, partial(recordings.schedule, key))
 
@@ -49,15 +49,29 @@ class _RecordingJob(CallJob):
     def priority(self) -> Priority:
         """Return a priority below that of moves, unless the step may have to stop the recorder's audio."""
         has_backlog = self.worker.features[JobRunner].has_backlog
-        call = self._recordings.legs.client.load_owned_dialog(self._key) if has_backlog else None
+        call = self._recordings.legs.client.load_owned_dialog(self.key) if has_backlog else None
         state = load_recording(call) if call is not None and call.is_live and not call.has_bridge_state() else None
         if state is None or state.wants_pause:
             return Priority.IMMEDIATE
         return Priority.NORMAL if self.has_event else Priority.OPTIONAL
 
+    def refresh(self) -> bool:
+        """Return False if a worker of an older release takes the step."""
+        return not self._recordings.pass_to_older_release(self.key)
+
+    def list_dialog_keys(self) -> list[bytes]:
+        """Return the call and its recording session."""
+        call = self._recordings.legs.tracker.get_dialog(self.key)
+        state = None if call is None else load_recording(call)
+        return [self.key, state.leg_key] if state is not None and state.leg_key else [self.key]
+
+    def start_at_owner(self) -> None:
+        """Have the call's owner take the step."""
+        self._recordings.send_step_request(self.key)
+
     def on_finished(self) -> None:
         """Forget the job, so that the next event starts afresh."""
-        del self._recordings.jobs[self._key]
+        del self._recordings.jobs[self.key]
 
 
 class Recordings(CallObserver, EarlyAnswerObserver):
@@ -67,6 +81,10 @@ class Recordings(CallObserver, EarlyAnswerObserver):
         self.worker = worker
         self.legs = worker.features[Legs]
         self.jobs: dict[bytes, _RecordingJob] = {}  # at most one per record of the dialog table
+        self.has_had_jobs = False  # until then, no in-dialog request concerns a recording
+        # Both get a dialog key. A real worker replaces them (workers/udp/job_handover.py).
+        self.send_step_request: Callable[[bytes], None] = self.schedule
+        self.pass_to_older_release: Callable[[bytes], bool] = lambda _: False
 
     def follow_forwarded_requests(self) -> None:
         """Subscribe to the hooks on the message path, which a worker without recordings does without."""
@@ -80,6 +98,7 @@ class Recordings(CallObserver, EarlyAnswerObserver):
             job.wake(delay_ms / 1_000)
         else:
             self.follow_forwarded_requests()
+            self.has_had_jobs = True
             job = self.jobs[key] = _RecordingJob(self, key)
             job.start(delay_ms / 1_000)
 
@@ -130,7 +149,7 @@ class RecordingHooks(Feature):
     def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
         """Take the step after a BYE or a recorder's request, and keep the latter from the policy."""
         recordings = self._recordings
-        has_record = forwarding_state.dialog_id and recordings.jobs
+        has_record = forwarding_state.dialog_id and recordings.has_had_jobs
         dialog = recordings.worker.features[CallTracker].find_dialog(forwarding_state) if has_record else None
         if dialog is None or not dialog.has_leg():
             return policy

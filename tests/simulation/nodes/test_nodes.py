@@ -194,6 +194,17 @@ def test_call_that_is_being_changed_has_audio_as_soon_as_the_others(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_reload_harms_no_call_and_leaves_its_jobs_in_one_worker(simulate):
+    result = simulate(*sized(["--faults", "during-move", "move-waits"], full=["--seeds=5"]), module="reloads")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_reload_simulation_notices_an_old_worker_that_keeps_its_jobs(simulate):
+    before = """from workers.udp.job_handover import JobHandover
+JobHandover.owns_call = JobHandover.publish_retained_calls = lambda *_: True"""
+    assert "two workers have jobs" in simulate("--faults=move-waits", module="reloads", before=before).stdout
+
+
 def test_new_node_continues_the_cseq_and_sdp_of_messages_that_were_not_replicated(simulate):
     """The seeds 30743 and 31628 once met such an answer, and 31735 and 31886 such a request."""
     result = simulate(*sized(["--step=0.004"], full=["--step=0.004", "--seeds=3"]), module="unreplicated")

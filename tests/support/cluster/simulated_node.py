@@ -25,7 +25,7 @@ from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.changes import MAX_RING_READERS
-from proxy.shm.worker_table import WorkerCommand
+from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import Address, parse_address
 from proxy.storage import queries
 from tests.support.cluster.simulated_machine import Crash, Machine
@@ -49,7 +49,7 @@ from workers.timekeeper import process as timekeeper
 from workers.udp.process import UdpWorker
 
 TIMEKEEPER, CLUSTERER, NOTIFIER, STORAGE = "timekeeper", "clusterer", "notifier", "storage"
-WORKERS: Final = ("udp worker 1", "udp worker 2")
+WORKERS: Final = ("udp worker 1", "udp worker 2", "udp worker 3", "udp worker 4")  # by slot; a reload needs two sets
 ROWS: Final = {
     TIMEKEEPER: 1,
     CLUSTERER: 2,
@@ -59,6 +59,7 @@ ROWS: Final = {
 }
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
 CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
+DRAIN_POLL_S: Final = 0.5
 CLUSTER_LATENCY_S: Final = 0.000_3
 WAKE_UP_S: Final = 0.000_2
 MAX_REPLICATION_DELAY_S: Final = 0.02  # the clusterer's sleep under load
@@ -123,6 +124,7 @@ class SimulatedNode:
             directory, format_toml(merge_settings(SMALL_TABLES, settings)), policy
         )
         self.workers = WORKERS[: settings["workers"]["udp"]]
+        self.replaced_workers: tuple[str, ...] = ()  # those that are draining after a reload
         self.helpers = [TIMEKEEPER, CLUSTERER]  # without STORAGE, every user exists
         self.idle_s = IDLE_S
         self._worker_ran_at: dict[str, float] = {}
@@ -174,6 +176,7 @@ class SimulatedNode:
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
         if STORAGE not in self.helpers:
             self.tables.storage_status.write(STORAGE_STATUS)
+        self.workers, self.replaced_workers = WORKERS[: len(self.workers)], ()
         self._mailbox = IpcMailbox.open(1 << 18)
         self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
         self.queues = {fd: deque() for fd in self._sockets}
@@ -212,6 +215,48 @@ class SimulatedNode:
             self._machine.node = self
             storage.shut_down()
         self.kill(is_clean=True)
+
+    def reload(self) -> None:
+        """Replace the workers, as a reload or an upgrade does. Those of an earlier reload must have exited."""
+        assert self.tables is not None
+        assert not self.replaced_workers
+        table, old = self.tables.worker_table, self.workers
+        self.replaced_workers, self.workers = old, tuple(x for x in WORKERS if x not in old)[: len(old)]
+        slots = [*map(WORKERS.index, self.workers)]
+        for role, slot in zip(old, slots, strict=True):
+            table.set_command(WORKERS.index(role), WorkerCommand.DRAIN)
+            self.tables.prepare_worker_slot(slot, self.config.node.runtime_dir, self.config.workers.inbox_bytes)
+            table.init_slot(slot, table.generation(WORKERS.index(role)) + 1, WorkerCommand.SERVE)
+        self._execute_supervisor_commands(old)
+        self.tables.worker_by_call_id_shard.distribute_shards(slots)
+        for role in self.workers:
+            self.start_process(role)
+        self._machine.scheduler.call_later(DRAIN_POLL_S, self._stop_drained_workers)
+
+    def _execute_supervisor_commands(self, roles: tuple[str, ...]) -> None:
+        self.tables.worker_table.increment_command_number()
+        for role, worker in self.list_running_workers().items():
+            if role in roles:
+                self._machine.node, self._machine.pid = self, self.pids[role]
+                worker.lifecycle.execute_supervisor_command()
+
+    def _stop_drained_workers(self) -> None:
+        if self.tables is None or not self.replaced_workers:
+            return
+        self._execute_supervisor_commands(self.replaced_workers)
+        table, slots = self.tables.worker_table, [*map(WORKERS.index, self.replaced_workers)]
+        if any(table.lifecycle_phase(slot) is WorkerPhase.DRAINING for slot in slots):
+            self._machine.scheduler.call_later(DRAIN_POLL_S, self._stop_drained_workers)
+            return
+        for slot in slots:
+            self.kill_process(WORKERS[slot])
+            table.set_command(slot, WorkerCommand.NO_WORKER)
+        self.replaced_workers = ()
+        self._execute_supervisor_commands(self.workers)
+
+    def list_running_workers(self) -> dict[str, UdpWorker]:
+        """Return the serving and the draining workers by role."""
+        return {role: process for role, process in self._processes.items() if role in WORKERS}
 
     def erase_disk(self) -> None:
         """Empty `runtime_dir`."""
@@ -319,6 +364,7 @@ class SimulatedNode:
         assert self.tables is not None
         levels, reload_state, (stop_fd, supervisor_liveness_fd, wakeup_fd, eventfd, *_) = _shared_resources()
         index = WORKERS.index(role) if role in WORKERS else 0
+        listeners_by_replaced_slot = {WORKERS.index(each): (0,) for each in self.replaced_workers}
         lookups: Any = SimpleNamespace(put=lambda request: self.http_requests.extend([request]) is None)
         return ChildProcessContext(
             lambda: None,
@@ -327,10 +373,10 @@ class SimulatedNode:
             index=index,
             is_first_process_of_role=index == 0,
             process_table_row=ROWS[role],
-            sockets=[[self._sockets[index]]],
+            sockets=[[self._sockets[self.workers.index(role) if role in WORKERS else 0]]],
             other_worker_sockets_by_fd=[[]],
             listeners=[Address.parse(self.config.listen.udp[0].host.encode(), 5060)],
-            listener_ids_by_draining_worker={},
+            listener_ids_by_draining_worker=listeners_by_replaced_slot,
             inbox_eventfds=[eventfd] * len(self.tables.inboxes),
             eventfds_of_change_readers=[eventfd] * MAX_RING_READERS,
             lookups_mailbox=lookups,
@@ -338,7 +384,7 @@ class SimulatedNode:
             stream_tables=None,
             wakeup_fd=wakeup_fd,
             # skips the slow check of the policy
-            predecessor_last_heartbeat_at=self._machine.monotonic(),
+            predecessor_last_heartbeat_at=0.0 if self.replaced_workers else self._machine.monotonic(),
             tables=self.tables,
             stop_fd=stop_fd,
             supervisor_liveness_fd=supervisor_liveness_fd,
@@ -365,6 +411,7 @@ class SimulatedNode:
         with suppress(_Started):
             worker.serve()
         worker.poller.close()
+        worker.lifecycle.poller = SimpleNamespace(unregister=lambda _fd: None)
         return worker  # type: ignore[no-any-return]
 
     def _answer_queries(self, context: ChildProcessContext) -> None:
@@ -444,8 +491,8 @@ class SimulatedNode:
     def _wake_readers(self, writer: str) -> None:
         """Wake the processes for which another one has left work in shared memory."""
         assert self.tables is not None
-        for index, role in enumerate(self.workers):
-            if not self.tables.inbox(index).is_empty:
+        for role in (*self.workers, *self.replaced_workers):
+            if not self.tables.inbox(WORKERS.index(role)).is_empty:
                 self._wake(role, WAKE_UP_S)
         if not self._mailbox.inbox.is_empty:
             self._wake(CLUSTERER, WAKE_UP_S)
