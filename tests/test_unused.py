@@ -57,7 +57,6 @@ USED_ELSEWHERE = {
         "retransmission_count", "start_time",
         "hashes_computed_over_secrets", "set_content_hash", "used_nc_bitmap",
         "versions_by_aor", "via_span", "publish_rows",
-        "load_policy",
     },
 }
 # fmt: on

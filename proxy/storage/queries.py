@@ -56,6 +56,7 @@ class QueryKind(enum.IntEnum):
     LOAD_BINDINGS = 22  # [AoR]: load this user's bindings ahead of the rest of the table
     READ_DIRECTORY = 50  # [kind of record, name, domain, 1 to search all domains]; each row is a domain and a value
     CHANGE_USER_SETTINGS = 51  # [username, domain, changes as JSON]; the result is the stored settings
+    REFRESH_DIRECTORY = 52  # [name, domain, …]; without fields, read all users and aliases
 
 
 class QueryStatus(enum.IntEnum):

@@ -172,6 +172,7 @@ subscriber_table = _table(
     # NULL by default, so that a row has the same replication checksum with and without these columns
     Column("suspended", SmallInteger, nullable=True, info={"optional": True}),
     Column("pbx", SmallInteger, nullable=True, info={"optional": True}),
+    Column("settings", Text, nullable=True, info={"optional": True}),  # a JSON object
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )

@@ -36,9 +36,20 @@ from workers.system.durable_files import create_staging_file, install_durably, s
 from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
 from workers.system.systemd_units import SystemdUnits
 from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
-from workers.tables.users import DB_QUERY_CACHE_FILE, DIALPLAN_LIST_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE
+from workers.tables.users import (
+    DB_QUERY_CACHE_FILE,
+    DIALPLAN_LIST_FILE,
+    DOMAIN_AND_ADDRESS_LISTS_FILE,
+    USER_DIRECTORY_FILE,
+)
 
-_DATABASE_CACHES: Final = (DB_QUERY_CACHE_FILE, DOMAIN_AND_ADDRESS_LISTS_FILE, DIALPLAN_LIST_FILE, "gateways-*.book")
+_DATABASE_CACHES: Final = (
+    DB_QUERY_CACHE_FILE,
+    DOMAIN_AND_ADDRESS_LISTS_FILE,
+    DIALPLAN_LIST_FILE,
+    USER_DIRECTORY_FILE,
+    "gateways-*.book",
+)
 _MIRROR_BY_TABLE_ID: Final = {
     table_ids.LOCATION_TABLE_ID: schema.location_table,
     table_ids.DIALOGS_TABLE_ID: schema.dialog_table,

@@ -42,9 +42,9 @@ def list_users(as_json: bool, config: Path) -> None:
 
 @register_subcommand("user show", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
 def show_user(user: str, as_json: bool, config: Path) -> None:
-    """Show a user's state, numbers, phones and calls. Any of the numbers finds the user too."""
+    """Show a user's state, numbers, phones, calls and settings. Any of the numbers finds the user too."""
     with _opening_account(user, False, config) as account:
-        report = account.load(by_number=True).describe()
+        report = account.load(by_number=True).describe() | account.describe_settings()
     if as_json:
         print_json(report)
     else:
@@ -83,6 +83,40 @@ def resume_user(user: str, as_json: bool, config: Path) -> None:
     """Let a suspended user register and call again."""
     with _opening_account(user, as_json, config) as account:
         account.load().resume()
+
+
+@register_subcommand(
+    "user set",
+    SIP_USER_ARGUMENT,
+    declare_argument("assignments", nargs="+", metavar="NAME=VALUE", help="a setting; NAME= restores its default"),
+    JSON_ARGUMENT,
+    CONFIG_ARGUMENT,
+)
+def set_settings(user: str, assignments: list[str], as_json: bool, config: Path) -> None:
+    """Change settings that the policy declares. Exit status 1 if a value is invalid; nothing is changed then."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().change_settings(assignments)
+
+
+@register_subcommand("user check", CONFIG_ARGUMENT)
+def check_settings(config: Path) -> None:
+    """List the stored settings that the policy's file rejects, and so would ignore. Exit status 1 if there are any."""
+    from workers.provisioning.settings_text import require_settings_schema
+    from workers.provisioning.user_csv import read_all_users
+    from workers.storage.aliases import address_in_row
+    from workers.storage.directory_rows import settings_text
+
+    settings = load_config_with_sql(config)
+    schema = require_settings_schema(settings)
+
+    def describe(row: Any) -> list[str]:
+        problems = schema.load(settings_text(row.get("settings"))).problems
+        return [f"{'@'.join(address_in_row(row))}: {problem}" for problem in problems]
+
+    if lines := sorted(line for lines in read_all_users(first_sql_url(settings), describe) for line in lines):
+        print(*format_result_lines(lines), sep="\n")
+        raise SystemExit(1)
+    print("All stored settings are valid.")
 
 
 @register_subcommand("user set-password", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)

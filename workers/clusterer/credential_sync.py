@@ -21,6 +21,7 @@ from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CacheInvalidationRequest, apply_credential_invalidation
+from workers.runtime.user_directory import request_directory_refresh
 from workers.system.clocks import monotonic_ms
 
 _INVALIDATION_MESSAGE_PREFIX: Final = bytes((InternalMessage.INVALIDATE_CREDENTIALS,))
@@ -92,7 +93,10 @@ class CredentialCacheInvalidator:
 
     def _on_invalidation_frame(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         if frame.body not in self._recently_applied_invalidations:
-            apply_credential_invalidation(self._cluster_topology.process_context, _decode_invalidation(frame.body))
+            context, request = self._cluster_topology.process_context, _decode_invalidation(frame.body)
+            apply_credential_invalidation(context, request)
+            if not request.table_to_reload:
+                request_directory_refresh(context, [(request.user, request.realm)] if request.user else None)
             self._recently_applied_invalidations.append(frame.body)
         self._transmit(FrameKind.DROP_CREDENTIALS_ACK, frame.body, {link.peer_node_id})
 

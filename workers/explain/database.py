@@ -5,12 +5,17 @@ from __future__ import annotations
 from contextlib import ExitStack
 from functools import cached_property
 
+import orjson
+
+from proxy.features.auth.directory_records import USER_RECORD
+from proxy.features.auth.user_settings import merge_settings
 from proxy.features.lookups.sql_query import decode_sql_query
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, StorageQuery
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
+from workers.storage.directory_queries import look_up_directory_rows
 from workers.storage.policy_sql import PolicySqlSession, StatusAndRows
 from workers.storage.query_handlers import BUILTIN_QUERIES, StorageQueryHandler
 from workers.storage.sql_only import SqlOnlyRegistrar
@@ -38,9 +43,21 @@ class DirectDatabase(StorageQueryHandler):
             self.handle_subscriber_batch([query])
         elif query.kind == QueryKind.LOOK_UP_BINDINGS:
             self._sql_only_registrar.handle_location_lookup(query)
+        elif query.kind == QueryKind.READ_DIRECTORY:
+            self._result = look_up_directory_rows(self.database_set, query)
         elif query.kind in BUILTIN_QUERIES:
             self.handle_query(query)
         return self._result
+
+    def preview_settings(self, query: StorageQuery) -> StatusAndRows:
+        """Return the result that a change of settings would have, without storing it."""
+        name, domain, changes = query.fields
+        status, rows = look_up_directory_rows(
+            self.database_set, query._replace(fields=[USER_RECORD, name, domain, None])
+        )
+        if not rows:
+            return status or QueryStatus.FAILED, []
+        return status, [[(merge_settings((rows[0][1] or b"").decode(), orjson.loads(changes or b"")) or "").encode()]]
 
     def send_result(self, query: StorageQuery, status: int, rows: list[FieldValues]) -> None:
         """Keep the result for `read`."""

@@ -61,7 +61,7 @@ def create_context(
     for fd in (levels.fd, reload_state.fd, unread_fd):
         cleanup.callback(os.close, fd)
     log = CollectingLog(levels)
-    tables = open_shared_tables(config, log)
+    tables = open_shared_tables(config, log)  # the user directory stays empty, so users are read from the database
     _fill_tables(tables, snapshot, directory)
     return ChildProcessContext(
         ready=lambda: None,

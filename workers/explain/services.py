@@ -117,7 +117,12 @@ class Services:
             statement = " ".join(decode_sql_query(query.fields)[1].split())
             self.withheld.append(f"the SQL statement {statement[:80]!r} (--allow {effect})")
             return
-        status, rows = self._database.run_policy_sql(query) if effect else self._database.read(query)
+        if query.kind == QueryKind.CHANGE_USER_SETTINGS:
+            name, domain, changes = ((field or b"").decode() for field in query.fields)
+            self._context.log.info("user settings would be changed", user=f"{name}@{domain}", settings=changes)
+            status, rows = self._database.preview_settings(query)
+        else:
+            status, rows = self._database.run_policy_sql(query) if effect else self._database.read(query)
         if status == QueryStatus.UNAVAILABLE:  # the server may still route the call from its cache
             self.withheld.append("a query, because no database is available")
         else:

@@ -15,6 +15,7 @@ from workers.provisioning.store import ChangedRecords
 from workers.provisioning.user_stores import AliasStore
 from workers.settings.sections import Config
 from workers.storage import subscribers
+from workers.storage.directory_rows import settings_text
 from workers.storage.query_handlers import read_user_flags
 
 _RECORDS_PER_PORTION: Final = 50  # a portion must fit into a message between nodes
@@ -67,6 +68,8 @@ class CommittedChange(BaseModel):
         for name, domain in (*self.changed, *self.removed):
             if (row := subscribers.find_user(connection, name, domain)) is not None:
                 records += [name, read_user_flags(row), *(str(row.get(each) or "") for each in _CREDENTIAL_COLUMNS)]
+                if settings := settings_text(row.get("settings")):  # else the checksum is that of older versions
+                    records.append(settings)
             if has_aliases:
                 records.append(AliasStore(connection, config, ChangedRecords()).get(f"{name}@{domain}"))
         for resource in API_RESOURCES_BY_NAME.values():

@@ -45,6 +45,12 @@ def check_password(cell: str) -> str:
     return "the password looks like a number that a spreadsheet has reformatted" if is_suspect else ""
 
 
+def check_setting(cell: str, column: str) -> None:
+    """Raise SipherdError if a spreadsheet has damaged the value of a setting, such as a phone number."""
+    if is_formula_error(cell) or _ROUNDED_NUMBER_PATTERN.fullmatch(cell):
+        raise SipherdError(f"{column} is a spreadsheet's error value or a number that it has rounded; {_REMEDY}")
+
+
 def check_name(name: str, column: str) -> str:
     """Raise SipherdError if a spreadsheet has damaged a user name or DID. Return a warning if it may have, else ""."""
     if is_formula_error(name):

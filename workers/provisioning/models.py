@@ -7,7 +7,7 @@ Values are checked by the same functions that parse the rows when the server loa
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
@@ -75,7 +75,7 @@ class RequestBody(BaseModel):
 
 
 class User(RequestBody):
-    """A subscriber's credentials. A new user needs `password` or `ha1`."""
+    """A subscriber's credentials and settings. A new user needs `password` or `ha1`."""
 
     password: Annotated[str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
@@ -92,6 +92,10 @@ class User(RequestBody):
 
     pbx: bool = Field(default_factory=bool)
     """A PBX account gets the dialled alias in the Request-URI, and may forward calls. If omitted, it is kept."""
+
+    settings: dict[str, Any] = Field(default_factory=dict)
+    """Values of the settings that the policy declares. Those omitted are kept, and null restores a default."""
+
     end_calls: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
     """End the user's current calls, except for emergency calls. Needs `[dialog] enabled`."""
 

@@ -68,7 +68,7 @@ class CsvFileReader:
     ) -> None:
         self.warnings: list[str] = []
         self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
-        self._columns_by_normalized_name = {_NON_ALPHANUMERIC_PATTERN.sub("", name): name for name in columns}
+        self._columns_by_normalized_name = {_NON_ALPHANUMERIC_PATTERN.sub("", name.lower()): name for name in columns}
         self._synonyms, self._name_column = synonyms, columns[0]
         self._header_index, self._delimiter, self._header = self._find_header(columns[0])
         self._column_positions = self._locate_columns()

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
+from proxy.features.auth.user_settings import SettingsSchema
 from proxy.sip.uri import escape_user
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import FieldPath
@@ -70,6 +71,7 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
     """
 
     table_name: ClassVar[str]
+    settings_schema: SettingsSchema | None = None  # the policy's model; set it before users are put with settings
 
     def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
         self.connection = connection

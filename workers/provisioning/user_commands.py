@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, Self, TypeVar
 
@@ -11,22 +10,29 @@ from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection, inspect
 
 from proxy.errors import ExitStatus, SipherdError
+from proxy.features.auth.directory_records import is_public_number
 from proxy.storage import schema
 from workers.provisioning.commands import CommandSender
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.models import Alias, User, UserId
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error
+from workers.provisioning.settings_text import (
+    format_setting,
+    load_settings_schema,
+    parse_assignments,
+    require_settings_schema,
+)
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, RecordJson
 from workers.provisioning.user_stores import AliasStore, UserStore
 from workers.runtime.command_report import Report
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage.aliases import address_in_row, aliases_of, read_rows_by_name
+from workers.storage.directory_rows import settings_text
 from workers.storage.setup import filter_writable_database_urls, open_database, report_database_errors
-from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, read_served_domains
+from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, find_user, read_served_domains
 
-_ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup")
-_PUBLIC_NUMBER: Final = re.compile(r"\+\d+|\d{7,}")
+_ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup", b"find_user")
 
 ResultT = TypeVar("ResultT")
 
@@ -97,6 +103,42 @@ class UserAccount:
             for call in calls.values()
         ]
         return report
+
+    def describe_settings(self) -> dict[str, Any]:
+        """Return the stored settings and, if the policy ignores any of them, the reasons."""
+        stored = self._run(self._config.storage.sql_urls[0], self._read_settings)
+        report: dict[str, Any] = {"settings": self._record["settings"]} if stored else {}
+        try:
+            schema = load_settings_schema(self._config) if stored else None
+        except SipherdError as error:
+            self._report.warn(f"the settings are not checked: {str(error).removesuffix('.')}")
+            return report
+        if schema is not None and (problems := schema.load(stored).problems):
+            report["invalid_settings"] = [*map(str, problems)]
+        return report
+
+    def _read_settings(self, connection: Connection) -> str:
+        row = find_user(connection, self._record["username"], self._record["domain"])
+        if row is None:
+            raise SipherdError(f"user {self.id} does not exist")
+        return settings_text(row.get("settings"))
+
+    def change_settings(self, assignments: Sequence[str]) -> None:
+        """Store settings that are given as NAME=VALUE, or none of them if any is invalid."""
+        schema, changes = require_settings_schema(self._config), dict[str, Any]()
+
+        def write(connection: Connection, changed_records: ChangedRecords) -> None:
+            changes.update(parse_assignments(schema, self._read_settings(connection), assignments))
+            store = UserStore(connection, self._config, changed_records)
+            store.settings_schema = schema
+            store.put([ApiWriteOperation(self.id, User(settings=changes))])
+
+        self._change(write, self.id)
+        texts = (
+            f"the default of {name}" if each is None else f"{name}={format_setting(each)}"
+            for name, each in changes.items()
+        )
+        self._report.say(f"{self.id} has {', '.join(texts)}.")
 
     def add(self, password: str, is_forced: bool) -> None:
         """Create the user. An existing one must have this password already."""
@@ -203,7 +245,7 @@ class UserAccount:
     def _require_unused_number(self, connection: Connection, address: str, is_for_new_user: bool) -> None:
         """Raise SipherdError if another user has a public number, in any domain. Extensions are each tenant's own."""
         name = address.rpartition("@")[0]
-        is_public = _PUBLIC_NUMBER.fullmatch(name) is not None
+        is_public = is_public_number(name)
         owners = []
         for row in read_rows_by_name(connection, schema.subscriber_table.c.username, [name]).get(name, ()):
             owners += ["@".join(address_in_row(row))] if is_public else []
@@ -277,6 +319,8 @@ def _explaining_problems() -> Iterator[None]:
     except ValidationError as error:
         raise SipherdError(str(problem_from_validation_error(error))) from None
     except ApiProblem as problem:
-        raise SipherdError(str(problem).removeprefix("id: ")) from None
+        raise SipherdError(
+            str(problem).removeprefix("id: ").removeprefix("settings.").removeprefix("settings: ")
+        ) from None
     except ValueError as error:
         raise SipherdError(str(error)) from None

@@ -5,21 +5,24 @@ from __future__ import annotations
 import io
 import re
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, RowMapping
 
 from proxy.errors import SipherdError
 from proxy.features.auth.user_queries import USER_FLAGS
+from proxy.features.auth.user_settings import InvalidSettings, SettingsSchema, SettingValues, decode_settings
 from proxy.storage import schema
 from workers.provisioning.csv_import import CsvImport, normalize_domain_text
-from workers.provisioning.damaged_cells import check_password, is_password_placeholder, without_null
+from workers.provisioning.damaged_cells import check_password, check_setting, is_password_placeholder, without_null
+from workers.provisioning.settings_text import format_setting, load_settings_schema, parse_setting
 from workers.provisioning.spreadsheet import CsvFileReader, CsvRow, write_csv
 from workers.provisioning.store import ChangedRecords
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import UserAddress, aliases_of
+from workers.storage.directory_rows import settings_text, write_settings
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, read_user_flags
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
@@ -30,31 +33,43 @@ from workers.storage.subscribers import (
 )
 
 _USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN, *USER_FLAGS)
+_SETTING_PREFIX: Final = "settings."
+_MAX_HEADER_BYTES: Final = 65_536  # with the lines above it
 _NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
 _FLAG_BY_CELL: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 _HEX_PATTERN: Final = re.compile(r"[0-9a-fA-F]+")
 _CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x1f\x7f]")
 
+ResultT = TypeVar("ResultT")
+
 
 class UserImport(CsvImport):
-    """An import of users and their credentials."""
+    """An import of users with their credentials and settings."""
 
     record_kind = "users"
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._users: dict[UserAddress, SubscriberUpdate] = {}
         self._flags: dict[tuple[UserAddress, str], bool] = {}
-        sheet = CsvFileReader(data, _USER_CSV_COLUMNS, encoding)
-        if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*sheet.columns}:
+        self._settings: dict[UserAddress, SettingValues] = {}
+        # Only such a file needs the policy. The NUL bytes are those of UTF-16.
+        may_have_settings = b"settings" in data[:_MAX_HEADER_BYTES].replace(b"\0", b"").lower()
+        self._schema = load_settings_schema(config) if may_have_settings else None
+        names = {_SETTING_PREFIX + name: name for name in (self._schema.field_names if self._schema else ())}
+        sheet = CsvFileReader(data, (*_USER_CSV_COLUMNS, *names), encoding)
+        self._setting_by_column = {column: name for column, name in names.items() if column in sheet.columns}
+        self._has_credentials = bool({"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*sheet.columns})
+        if not self._has_credentials and not self._setting_by_column:
             raise SipherdError("the header has no column password or ha1")
         super().__init__(sheet, config)
 
     def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[SubscriberWriteResult]:
-        """Add the users or change their credentials, and set their flags."""
+        """Add the users or change their credentials, and set their flags and settings."""
         auth, released = self._config.auth, set[UserAddress]()
         users = list(self._users.values())
         outcomes: list[SubscriberWriteResult] = []
+        with_new_settings: set[UserAddress] = set()
 
         def show_progress(done: int, total: int) -> None:
             self._progress.show("Writing users", done, total)
@@ -65,9 +80,10 @@ class UserImport(CsvImport):
             )
             for (user, flag), is_set in self._flags.items():
                 if not subscribers.set_user_flag(connection, user, flag, is_set) and is_set:
-                    raise SipherdError(subscribers.describe_missing_flag(flag))
+                    raise SipherdError(subscribers.describe_missing_column(flag))
                 if is_set and flag == "suspended":
                     released.update([user], aliases_of(connection, user))
+            with_new_settings.update(self._write_settings(connection))
             return []
 
         try:
@@ -77,15 +93,48 @@ class UserImport(CsvImport):
             raise SipherdError(f"line {self._line_number_by_address[user.name, user.domain]}: {error}") from None
         finally:
             self._progress.clear()
+        for index, key in enumerate(self._users):
+            if key in with_new_settings and outcomes[index] == SubscriberWriteResult.UNCHANGED:
+                outcomes[index] = SubscriberWriteResult.CHANGED
         results = zip(self._users, outcomes, strict=True)
         written = [key for key, outcome in results if outcome != SubscriberWriteResult.UNCHANGED]
         changes.changed_users_and_aliases.update(written, (user for user, _ in self._flags))
         changes.released_addresses |= released
         return Counter(outcomes)
 
+    def _write_settings(self, connection: Connection) -> list[UserAddress]:
+        """Store the settings, and return the users for whom they have changed."""
+        if (schema := self._schema) is None:
+            return []
+        checked_count = 0
+
+        def check(user: UserAddress, stored: str) -> None:
+            nonlocal checked_count
+            self._progress.show("Writing settings", checked_count := checked_count + 1, len(self._settings))
+            try:
+                schema.check_changes(stored, self._settings[user])
+            except InvalidSettings as error:
+                raise SipherdError(f"line {self._line_number_by_address[user]}: {error}") from None
+
+        return [user for user, (old, new) in write_settings(connection, self._settings, check).items() if old != new]
+
+    def _parse_settings(self, record: CsvRow, schema: SettingsSchema) -> SettingValues:
+        values = {}
+        for column, name in self._setting_by_column.items():
+            check_setting(cell := without_null(record.cells[column]), column)
+            try:
+                values[name] = parse_setting(schema, name, cell)
+            except InvalidSettings as error:
+                raise SipherdError(f"{_SETTING_PREFIX}{error}") from None
+        return values
+
     def _add_record(self, record: CsvRow) -> UserAddress:
         key = self._parse_address(record, "username", "domain")
-        user = self._parse_credentials(record, *key)
+        user = self._parse_credentials(record, *key) if self._has_credentials else SubscriberUpdate(*key, {})
+        if self._schema is not None and self._setting_by_column:
+            settings = self._parse_settings(record, self._schema)
+            if self._settings.setdefault(key, settings) != settings:
+                raise SipherdError(f"line {self._line_number_by_address[key]} has the same user with other settings")
         for flag in USER_FLAGS:
             if cell := without_null(record.cells.get(flag, "")).lower():
                 if cell not in _FLAG_BY_CELL:
@@ -127,23 +176,30 @@ class UserImport(CsvImport):
         return SubscriberUpdate(name, domain, hashes)
 
 
-def export_users(url: str, config: Config) -> str:
-    """Return all users as CSV, sorted by domain and username, in a form that imports again."""
-    users: list[dict[str, str]] = []
+def read_all_users(url: str, convert: Callable[[RowMapping], ResultT]) -> list[ResultT]:
+    """Return the result of `convert` for each row of the table `subscriber`."""
+    users: list[ResultT] = []
 
     def read_users(connection: Connection) -> list[str]:
         # Read in pages, because the database ends a transaction that is idle for some seconds.
         row_id, last_id = schema.subscriber_table.c.id, -1
         page = ALL_SUBSCRIBERS_QUERY.order_by(row_id).limit(subscribers.ROWS_PER_STATEMENT)
         while rows := connection.execute(page.where(row_id > last_id)).mappings().all():
-            users.extend(_exported_cells(row, config.auth.calculate_ha1) for row in rows)
+            users.extend(map(convert, rows))
             last_id = rows[-1]["id"]
         return []
 
     run_in_db_transaction(url, read_users)
+    return users
+
+
+def export_users(url: str, config: Config) -> str:
+    """Return all users as CSV, sorted by domain and username, in a form that imports again."""
+    users = read_all_users(url, lambda row: _exported_cells(row, config.auth.calculate_ha1))
     users.sort(key=lambda cells: (cells["domain"], cells["username"]))
     used_columns = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(*users)
     header = [column for column in _USER_CSV_COLUMNS if column in used_columns]
+    header += sorted(used_columns.difference(header))  # the settings
     file = io.StringIO()
     write_csv(file, [header])
     write_csv(file, ([cells.get(column, "") for column in header] for cells in users))
@@ -166,7 +222,9 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
     credentials |= {flag: "1" for flag, is_set in read_user_flags(row).items() if is_set}
-    return {"username": row["username"], "domain": normalize_domain_text(row["domain"]), **credentials}
+    values = decode_settings(settings_text(row.get("settings")))
+    settings = {_SETTING_PREFIX + name: format_setting(value) for name, value in values.items()}
+    return {"username": row["username"], "domain": normalize_domain_text(row["domain"]), **credentials, **settings}
 
 
 def _is_hash(column: str, value: str) -> bool:

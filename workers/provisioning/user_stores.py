@@ -5,16 +5,19 @@ searching and sorting are done in SQL instead of in memory.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, RowMapping, Select, and_, delete, insert, or_, select, update
 
 from proxy.errors import SipherdError
 from proxy.features.auth.user_queries import USER_FLAGS
+from proxy.features.auth.user_settings import InvalidSettings, decode_settings
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
-from workers.provisioning.problems import FieldPath, make_http_409_error, make_invalid_value_error
+from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
+from workers.provisioning.settings_text import NO_SETTINGS_TEXT
 from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
 from workers.settings.sections import Config
 from workers.storage import subscribers
@@ -26,6 +29,7 @@ from workers.storage.aliases import (
     owned_by,
     read_rows_by_name,
 )
+from workers.storage.directory_rows import MissingSettingsColumn, settings_text, write_settings
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, read_user_flags
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
@@ -102,7 +106,7 @@ class UserStore(ProvisioningRecordStore[User]):
         return _read_page(self, ALL_SUBSCRIBERS_QUERY, key, self._render, after, limit)
 
     def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
-        """Create the given users, or change the credentials of existing ones. Return how many were created."""
+        """Create the given users, or change existing ones. Return how many were created."""
         users, auth = [self._build_user_write(entry) for entry in entries], self.config.auth
         try:
             outcomes = subscribers.write_users(self.connection, users, auth.calculate_ha1, use_domain=auth.use_domain)
@@ -112,13 +116,32 @@ class UserStore(ProvisioningRecordStore[User]):
         self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
         for entry in entries:
             self._apply_flags(entry)
+        self._apply_settings({_split_user_id(entry.id): entry for entry in entries if entry.body.settings})
         return outcomes.count(SubscriberWriteResult.ADDED)
+
+    def _apply_settings(self, entries: Mapping[UserAddress, ApiWriteOperation[User]]) -> None:
+        location: FieldPath = ()
+
+        def check(user: UserAddress, stored: str) -> None:
+            nonlocal location
+            location = (*entries[user].location_in_batch, "settings")
+            if self.settings_schema is None:
+                raise make_http_409_error(location, NO_SETTINGS_TEXT)
+            self.settings_schema.check_changes(stored, entries[user].body.settings)
+
+        try:
+            write_settings(self.connection, {user: entry.body.settings for user, entry in entries.items()}, check)
+        except InvalidSettings as error:
+            errors = [((*location, *problem.path), problem.reason) for problem in error.problems]
+            raise ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors) from None
+        except MissingSettingsColumn as error:
+            raise make_http_409_error(location, str(error)) from None
 
     def _apply_flags(self, entry: ApiWriteOperation[User]) -> None:
         user, body = _split_user_id(entry.id), entry.body
         for flag, is_set in body.model_dump(include=set(USER_FLAGS), exclude_unset=True).items():
             if not subscribers.set_user_flag(self.connection, user, flag, is_set) and is_set:
-                raise make_http_409_error((*entry.location_in_batch, flag), subscribers.describe_missing_flag(flag))
+                raise make_http_409_error((*entry.location_in_batch, flag), subscribers.describe_missing_column(flag))
         if body.suspended:
             self.changed_records.released_addresses.update([user], aliases_of(self.connection, user))
         if body.end_calls:
@@ -174,6 +197,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 if row.get("password" if is_plaintext else column)
             ],
             **read_user_flags(row),
+            "settings": decode_settings(settings_text(row.get("settings"))),
         }
 
 

@@ -15,6 +15,7 @@ from proxy.api.public.accounts import SettingsReader
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
 from proxy.features.caller_id.claims import InDialogScreening
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -86,6 +87,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     if script.records_calls and Recordings in worker.features:
         worker.features[Recordings].follow_forwarded_requests()
     worker.features[PolicyServices].find_password = script.find_password
+    if not script.uses_user_directory:
+        worker.features[UserDirectory] = None
     schema = script.settings_schema
     worker.features[SettingsReader] = None if schema is None else SettingsReader(worker, schema)
     trusted = worker.features[GatewayAndTrustedAddresses]

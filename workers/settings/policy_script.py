@@ -135,6 +135,12 @@ class RoutingScript:
         """True if the script may send calls to SIPREC recorders."""
         return self._references_any_api_method("record_to")
 
+    @property
+    def uses_user_directory(self) -> bool:
+        """True if the script declares user settings, or may call `find_user`."""
+        may_find_users = self.handlers is not None and self._references_any_api_method("find_user")
+        return may_find_users or self.settings_schema is not None
+
     def _references_any_api_method(self, *methods: str) -> bool:
         return not self.referenced_identifiers.isdisjoint(methods)
 

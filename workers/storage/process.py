@@ -47,6 +47,8 @@ from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.database import install_statement_counters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.dialog_mirror import DialogSqlMirror
+from workers.storage.directory_loader import DirectoryLoader
+from workers.storage.directory_queries import SettingsWriter, look_up_directory_rows
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import SqlMirror
@@ -172,9 +174,7 @@ class StorageProcess:
                 mirror.copy_cdrs = self.cdr_writer.copy_now
         self.gateway_loader = GatewayTableLoader(process_context, self.database_set.databases)
         process_context.reload_prepare_callback = self.prepare_reload
-        self.provisioning_replicator = ProvisioningReplicator(
-            process_context, RowCacheInvalidator(process_context, self.gateway_loader), self.wake_fd
-        )
+        self._setup_provisioned_data()
         self.sql_only_registrar: SqlOnlyRegistrar | None = None
         if settings.mode == SQL_ONLY:
             self.sql_only_registrar = SqlOnlyRegistrar(process_context, self.database_set, self.query_handler)
@@ -188,6 +188,15 @@ class StorageProcess:
         self.last_flush_succeeded = True
         self.publish_status()
 
+    def _setup_provisioned_data(self) -> None:
+        """Set up the user directory, and the replication of users and other provisioned rows."""
+        self.directory_loader = DirectoryLoader(self.process_context, self.database_set)
+        invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
+        self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
+        self.settings_writer = SettingsWriter(
+            self.query_handler, self.directory_loader, self.provisioning_replicator, self.wake_fd
+        )
+
     def _build_query_handlers(self) -> dict[int, Callable[[StorageQuery], None]]:
         """Return the handler of each kind of query that other processes may send."""
         handlers: dict[int, Callable[[StorageQuery], None]] = {
@@ -198,6 +207,9 @@ class StorageProcess:
             QueryKind.ENABLE_OR_DISABLE_DATABASE: self.enable_or_disable_database,
             QueryKind.RELOAD_GATEWAYS: self.gateway_loader.on_reload_requested,
             QueryKind.PROVISIONING_SYNC_FROM_PEER: self.provisioning_replicator.on_peer_message,
+            QueryKind.READ_DIRECTORY: self._handle_directory_lookup,
+            QueryKind.REFRESH_DIRECTORY: self.directory_loader.on_refresh_request,
+            QueryKind.CHANGE_USER_SETTINGS: self.settings_writer.on_change_request,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
             QueryKind.READ_STORED_HA1_ALGORITHMS: self._handle_digest_algorithm_query,
         }
@@ -220,6 +232,7 @@ class StorageProcess:
         def commit_all() -> None:
             commit()
             self.subscriber_preloader = SubscriberPreloader(self.process_context, self.database_set)
+            self.directory_loader.restart_full_read()
             for mirrored_table in self.database_set.mirrored_tables:
                 mirrored_table.on_reload()
             if self.sql_only_registrar is not None:
@@ -324,6 +337,8 @@ class StorageProcess:
             or self.user_cache_verifier.tick(int(time.time()), self.subscriber_preloader.renewed_at)
             or self.database_set.continue_rescan_of_recovered_databases()
         )
+        has_more = self.directory_loader.tick(now) or has_more
+        self.settings_writer.tick(now)
         has_more = self._continue_loads() or has_more
         has_more = self.cdr_writer.tick(now) or has_more
         return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
@@ -427,6 +442,8 @@ class StorageProcess:
                 binding_loads.append(query)
             elif query.kind in self.handler_by_query_kind:
                 self.handler_by_query_kind[query.kind](query)
+        if users:  # `request_directory_refresh` promises this order
+            self.directory_loader.apply_changes()
         if binding_loads:
             self._handle_binding_loads(binding_loads)
         if users:
@@ -439,6 +456,9 @@ class StorageProcess:
         is_loaded = self.database_set.load_users([aor for query in queries for aor in query.fields if aor])
         for query in queries:
             self.query_handler.send_result(query, QueryStatus.ANSWERED if is_loaded else QueryStatus.UNAVAILABLE, [])
+
+    def _handle_directory_lookup(self, query: StorageQuery) -> None:
+        self.query_handler.send_result(query, *look_up_directory_rows(self.database_set, query))
 
     def _handle_digest_algorithm_query(self, query: StorageQuery) -> None:
         self.query_handler.handle_query(query)

@@ -14,6 +14,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import clear_subscriber_cache, get_subscriber_cache, subscriber_cache_keys
+from workers.storage.directory_loader import DirectoryLoader
 from workers.storage.gateway_tables import GatewayTableLoader
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 
@@ -35,7 +36,13 @@ class RowCacheInvalidator:
     after their database rows have changed.
     """
 
-    def __init__(self, process_context: ChildProcessContext, gateway_loader: GatewayTableLoader) -> None:
+    def __init__(
+        self,
+        process_context: ChildProcessContext,
+        gateway_loader: GatewayTableLoader,
+        directory_loader: DirectoryLoader,
+    ) -> None:
+        self._directory_loader = directory_loader
         self._process_context, self._gateway_loader = process_context, gateway_loader
 
     def on_rows_changed(self, changes: ChangedKeysByTable) -> None:
@@ -65,7 +72,10 @@ class RowCacheInvalidator:
         # a non-standard key does not identify the user
         if len(is_standard_key) > MAX_CHANGED_USERS_BEFORE_FULL_FLUSH or not all(is_standard_key):
             clear_subscriber_cache(self._process_context, user_cache)
+            self._directory_loader.restart_full_read()
             return
+        keys = (*changes.get("subscriber", ()), *changes.get("dbaliases", ()))
+        self._directory_loader.mark_changed((name, domain) for name, domain in keys)
         for key in self._cache_keys(changes):
             user_cache.invalidate(key)
 

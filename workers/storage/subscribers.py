@@ -199,11 +199,11 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[UserAddr
     return addresses
 
 
-def describe_missing_flag(column: str) -> str:
-    """Return the error message for a flag that the table lacks. `sipherd db upgrade` never alters Kamailio's table."""
+def describe_missing_column(column: str, sql_type: str = "SMALLINT") -> str:
+    """Return the error message for a missing column. `sipherd db upgrade` never alters Kamailio's table."""
     return (
         f"table subscriber has no column {column}: run `sipherd db upgrade`, "
-        f"or in Kamailio's database `ALTER TABLE subscriber ADD {column} SMALLINT`"
+        f"or in Kamailio's database `ALTER TABLE subscriber ADD {column} {sql_type}`"
     )
 
 

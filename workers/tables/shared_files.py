@@ -24,6 +24,7 @@ from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
+from proxy.shm.directory_table import DirectoryTable
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
@@ -163,6 +164,7 @@ class SharedTables:
     domain_and_address_rows: SharedDatabaseTableCache | None
     dialplan_rows: SharedDatabaseTableCache | None
     nonces: NonceTable | None  # None: authentication is disabled
+    user_directory: DirectoryTable | None  # None: no SQL database is used
     inboxes: list[InterProcessQueue | None]  # per worker slot, created on first use
     calls_of_draining_workers: list[CallIdsOfDrainingWorker | None]
     script_tables: dict[str, SharedKeyValueStore]  # script tables by name

@@ -1,4 +1,4 @@
-"""The shared files for authentication: the query cache, used nonces and small database tables.
+"""The shared files for authentication: the query cache, the user directory, used nonces and small database tables.
 
 All of them survive a restart, so the server can start while the database is unreachable.
 """
@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from proxy.features.auth.result_cache import UserCache
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
+from proxy.shm.directory_table import DirectoryTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from workers.settings.phones import AuthSettings
@@ -20,6 +21,7 @@ from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_re
 from workers.tables.persistent import open_and_resize_table, open_shared_file_or_quarantine
 
 DB_QUERY_CACHE_FILE: Final = "answers.table"
+USER_DIRECTORY_FILE: Final = "directory.table"
 _NONCES_FILE: Final = "nonces.table"
 DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
 DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
@@ -29,6 +31,7 @@ TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
 DIALPLAN_CACHED_TABLE_ID: Final = 2
 _TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 _CACHE_ENTRIES_PER_USER: Final = 1.5  # aliases and unknown names need entries too
+_DIRECTORY_RECORDS_PER_USER: Final = 3  # the user and two aliases
 
 FileT = TypeVar("FileT", NonceTable, SharedDatabaseTableCache)
 
@@ -69,6 +72,14 @@ def _open_query_cache(context: TableSetupContext) -> QueryCacheTable | None:
         return None
     capacity = int(context.config.auth.cache * _CACHE_ENTRIES_PER_USER)
     return open_and_resize_table(context, DB_QUERY_CACHE_FILE, QueryCacheTable, capacity)
+
+
+def _open_user_directory(context: TableSetupContext) -> DirectoryTable | None:
+    """Open the copy of all users and aliases; return None if no SQL database is used."""
+    if not (context.config.needs_storage_process and context.config.storage.sql_urls):
+        return None
+    capacity = context.config.auth.cache * _DIRECTORY_RECORDS_PER_USER
+    return open_and_resize_table(context, USER_DIRECTORY_FILE, DirectoryTable, capacity)
 
 
 def _open_db_table_copies(name: str, count: int, context: TableSetupContext) -> SharedDatabaseTableCache | None:
@@ -161,5 +172,12 @@ SHARED_FILE_SPECS: Final = (
     ),
     SharedFileSpec(
         "nonces", _NONCES_FILE, _open_used_nonce_table, make_reopen_function_for_upgrade(NonceTable), is_persistent=True
+    ),
+    SharedFileSpec(
+        "user_directory",
+        USER_DIRECTORY_FILE,
+        _open_user_directory,
+        make_reopen_function_for_upgrade(DirectoryTable),
+        is_persistent=True,
     ),
 )

@@ -21,6 +21,7 @@ from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnouncer
+from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.required_tables import DatabaseReadinessGate, mark_table_as_loaded
 from proxy.features.auth.user_lookup import UserLookup
@@ -38,6 +39,7 @@ from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_internal_message
+from workers.runtime.user_directory import open_directory_records, publish_directory_demand
 from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
@@ -75,7 +77,7 @@ _MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within 
 # interval between checks of which digest hashes the users have
 _STORED_HA1_TYPES_QUERY_INTERVAL_S: Final = 300.0
 
-StorageQueryFunction = Callable[[int, list[ColumnValue], AsyncOperation], None]
+StorageQueryFunction = Callable[..., None]  # `StorageClient.query`
 
 
 class AuthDataLoader:
@@ -117,6 +119,7 @@ class AuthDataLoader:
         in shared memory.
         """
         self.is_worker_serving = True
+        publish_directory_demand(self.process_context, UserDirectory in self.worker.features)
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             if self.worker.now >= self.next_query_at_by_table[list_id]:
                 self.query_table(list_id)
@@ -375,6 +378,8 @@ def setup_database_access(
     worker.features[UserLookup] = UserLookup(
         worker, user_cache, ask_policy, partial(send_credentials_to_other_workers, process_context)
     )
+    if (records := open_directory_records(process_context)) is not None:
+        worker.features[UserDirectory] = UserDirectory(worker, records, send_query, records.use_domain)
     if tables.nonces is not None:
         rules = auth_rules_from_config(process_context)
         nonces = create_nonce_issuer(process_context, settings)

@@ -32,7 +32,7 @@ def is_public_number(name: str) -> bool:
 class DirectoryState(NamedTuple):
     """What the last full read of the database has found."""
 
-    read_at: int  # Unix time
+    read_at: float  # the Unix time of its start
     is_complete: bool  # False if a record did not fit, so that a missing one proves nothing
     use_domain: bool  # the setting under which the keys were built
 

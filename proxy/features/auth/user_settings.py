@@ -25,6 +25,7 @@ class SettingProblem(NamedTuple):
 
     path: tuple[str | int, ...]
     reason: str
+    is_wrong_type: bool = False
 
     def __str__(self) -> str:
         return f"{'.'.join(map(str, self.path)) or _ALL_FIELDS}: {self.reason}"
@@ -36,6 +37,7 @@ class InvalidSettings(ValueError):
     def __init__(self, problems: list[SettingProblem]) -> None:
         super().__init__("; ".join(map(str, problems)))
         self.problems = problems
+        self.is_wrong_type = all(problem.is_wrong_type for problem in problems)
 
 
 class LoadedSettings(NamedTuple):
@@ -111,9 +113,8 @@ class SettingsSchema:
 
     def check_changes(self, stored: str | None, changes: Mapping[str, Any]) -> None:
         """Raise InvalidSettings unless the changed values are valid together with the user's other valid ones."""
-        known = f"is not a known setting; the policy has {', '.join(self.field_names) or 'none'}"
         removable = self.field_names | {name for name in decode_settings(stored) if changes.get(name) is None}
-        if unknown := [SettingProblem((name,), known) for name in changes if name not in removable]:
+        if unknown := [self._describe_unknown(name) for name in changes if name not in removable]:
             raise InvalidSettings(unknown)
         merge_settings(stored, changes)
         values = self.load(stored).valid_values | dict(changes)
@@ -125,12 +126,36 @@ class SettingsSchema:
                 raise
             raise InvalidSettings(self._assign_to_fields(error.problems, {**changes, **values})) from None
 
+    def check_value(self, name: str, value: Any) -> Any:
+        """Return one value as it should be stored, or raise InvalidSettings. Rules across fields are not checked."""
+        if name not in self.field_names:
+            raise InvalidSettings([self._describe_unknown(name)])
+        try:
+            parsed = getattr(self._validate({name: value}), name)
+        except InvalidSettings as error:
+            if problems := [problem for problem in error.problems if problem.path[:1] == (name,)]:
+                raise InvalidSettings(problems) from None
+            return value
+        return parsed if isinstance(value, str) and type(parsed) is bool else value  # "TRUE" from a spreadsheet
+
+    def read_default(self, name: str) -> Any:
+        """Return the default of a setting as a JSON value."""
+        return self._validate({}).model_dump(mode="json", include={name}).get(name)
+
+    def _describe_unknown(self, name: str) -> SettingProblem:
+        return SettingProblem(
+            (name,), f"is not a known setting; the policy has {', '.join(self.field_names) or 'none'}"
+        )
+
     def _validate(self, values: SettingValues) -> BaseModel:
         try:
             return self.model.model_validate_json(_encode(values))
         except ValidationError as error:
             details = error.errors(include_input=False)  # a value may be a PIN
-            problems = [SettingProblem(item["loc"], item["msg"].removeprefix("Value error, ")) for item in details]
+            problems = [
+                SettingProblem(item["loc"], item["msg"].removeprefix("Value error, "), item["type"].endswith("_type"))
+                for item in details
+            ]
             raise InvalidSettings(problems) from None
         except InvalidSettings:
             raise

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from proxy.shm.node_health import read_health_indicator
 from workers.control.api.hang_up import UserCallTerminator
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
@@ -19,10 +20,12 @@ from workers.runtime.user_cache import (
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
+from workers.runtime.user_directory import DIRECTORY_BACKLOG_KEY, request_directory_refresh
 from workers.runtime.worker_sync import refresh_caches_in_all_workers
 
 _RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
+_DIRECTORY_TIMEOUT_S: Final = 5.0
 
 
 class ProvisioningChangeNotAppliedError(Exception):
@@ -84,13 +87,19 @@ class ProvisioningChangeApplier(CommandGroup):
             refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:
-        # A lookup that read the old row must be cached before the drop, not after it.
-        refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         names = changes.changed_users_and_aliases | changes.removed_users
+        is_requested = request_directory_refresh(self._process_context, names)
+        # A lookup that read the old row must be cached before the drop, not after it. This waits for the refresh too.
+        refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         for user, domain in names:
             apply_credential_invalidation(
                 self._process_context, CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0)
             )
+        if not is_requested or not self._poll_until(self._has_no_directory_backlog, _DIRECTORY_TIMEOUT_S):
+            raise ProvisioningChangeNotAppliedError("the storage process could not read the changed users")
+
+    def _has_no_directory_backlog(self) -> bool | None:
+        return not read_health_indicator(self._process_context.tables.periodic_task_runs, DIRECTORY_BACKLOG_KEY) or None
 
     def _remove_bindings(self, aor: str) -> None:
         try:

@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
+from proxy.errors import ConfigError
+from proxy.features.auth.user_settings import SettingsSchema
 from workers.control.api.activation import ProvisioningChangeNotAppliedError
 from workers.control.api.peers import ClusterProvisioner
 from workers.control.api.requests import (
@@ -25,9 +27,11 @@ from workers.control.api.requests import (
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
+from workers.provisioning.models import User
 from workers.provisioning.problems import ApiProblem, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
+from workers.settings.policy_script import run_script
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected, StatementTimeout
 
@@ -71,6 +75,7 @@ class RequestHandler:
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
         self._databases: list[Database] = []  # opened for a write
+        self._settings_schema: SettingsSchema | None = None
 
     def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
@@ -141,6 +146,8 @@ class RequestHandler:
         Return one result per database that was written. `record_id` is the id from the request's
         URL, if it has one.
         """
+        if any(isinstance(entry.body, User) and entry.body.settings for entry in write.records_to_put):
+            self._settings_schema = self._load_settings_schema()
         changes, results = ChangedRecords(), list[DatabaseWriteResult]()
         changes.record_ids = {entry.id for entry in write.records_to_put} | dict(write.ids_to_delete).keys()
         self._databases = [Database(url, self._process_context.log) for url in self._config.storage.sql_urls]
@@ -170,6 +177,13 @@ class RequestHandler:
                 )
                 self._apply_changes_to_running_server(changes)
         return results
+
+    def _load_settings_schema(self) -> SettingsSchema | None:
+        """Run the policy that is in effect, and return its model of user settings."""
+        try:
+            return run_script(self._process_context.policy_bytecode, self._config.routing.script).settings_schema
+        except ConfigError as error:
+            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"The settings cannot be validated. ({error})") from None
 
     def _store_in_all_databases(
         self,
@@ -207,6 +221,7 @@ class RequestHandler:
     ) -> DatabaseWriteResult:
         new_store = partial(self._api_resource_type.store_class, connection, self._config, changes)
         store = new_store()
+        store.settings_schema = self._settings_schema
         for entry in write.records_to_put if write.is_create_only else ():
             if store.get(entry.id) is not None:
                 detail = f"{self._api_resource_type.name}/{entry.id} already exists."

@@ -117,6 +117,7 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
             algorithms=algorithms,
             suspended={"type": "boolean"},
             pbx={"type": "boolean"},
+            settings={"type": "object"},
         ),
         "BatchResult": _object_schema(created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA),
         "FieldError": _object_schema(field=_STRING_SCHEMA, detail=_STRING_SCHEMA),

@@ -24,6 +24,12 @@ from workers.runtime.user_cache import (
     subscriber_cache_keys,
     user_cache_keys,
 )
+from workers.runtime.user_directory import (
+    is_directory_in_use,
+    open_directory_records,
+    request_directory_refresh,
+)
+from workers.runtime.worker_sync import refresh_caches_in_all_workers
 from workers.tables.users import (
     ADDRESS_CACHED_TABLE_ID,
     DIALPLAN_CACHED_TABLE_ID,
@@ -34,6 +40,7 @@ from workers.tables.users import (
 _CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
 _UNAVAILABLE_ERROR_CODE: Final = 500
 _DB_TABLE_RELOAD_EXTRA_WAIT_S: Final = 1.0
+_DIRECTORY_READ_WAIT_S: Final = 10.0
 
 _ADDRESS_FIELDS: Final = {
     "name": 'The partition, which is always "default".',
@@ -129,13 +136,14 @@ class AccessCommands(CommandGroup):
         },
     )
     def auth_drop(self, user: str = "", realm: str = "", removed: int = 0) -> str:
-        """Drop the cached credentials of a user, or of all users, on every node.
+        """Drop the cached credentials of a user, or of all users, on every node, and read their settings again.
 
         `removed=1` says that the user was deleted: nodes with their own copy of the table then
         deny the user without waiting for the deletion to be replicated.
         """
         if not invalidate_peer_credentials(self._process_context, user, realm, bool(removed)):
             raise CommandError(_UNAVAILABLE_ERROR_CODE, "The clusterer's inbox is full: try again")
+        self._refresh_directory(user, realm)
         if user:
             if not sum(
                 [
@@ -147,6 +155,24 @@ class AccessCommands(CommandGroup):
             return "OK"
         clear_subscriber_cache(self._process_context, self._get_subscriber_cache())
         return "OK"
+
+    def _refresh_directory(self, user: str, realm: str) -> None:
+        """Have the storage process read a user or all users into the directory, and wait a limited time for that."""
+        context, requested_at = self._process_context, time.time()
+        records = open_directory_records(context)
+        if records is None or not is_directory_in_use(context):
+            return
+        if not request_directory_refresh(context, [(user, realm)] if user else None):
+            raise CommandError(_UNAVAILABLE_ERROR_CODE, "The storage process's inbox is full: try again")
+        if user:
+            refresh_caches_in_all_workers(context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+            return
+
+        def is_read() -> bool | None:
+            state = records.read_state()
+            return (state is not None and state.read_at >= requested_at) or None
+
+        self._poll_until(is_read, _DIRECTORY_READ_WAIT_S)
 
     # Domains
 

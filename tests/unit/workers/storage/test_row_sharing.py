@@ -369,7 +369,11 @@ def config(config: Config) -> Config:
 
 def test_changed_rows_trigger_reload_in_their_readers(context):
     reloads: list[Any] = []
-    readers = RowCacheInvalidator(context, SimpleNamespace(on_reload_requested=reloads.append))  # type: ignore[arg-type]
+    readers = RowCacheInvalidator(
+        context,
+        SimpleNamespace(on_reload_requested=reloads.append),
+        SimpleNamespace(mark_changed=list, restart_full_read=list),
+    )  # type: ignore[arg-type]
     context.tables.worker_by_call_id_shard.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
@@ -403,7 +407,11 @@ def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
-    readers = RowCacheInvalidator(context, SimpleNamespace(on_reload_requested=lambda _: None))  # type: ignore[arg-type]
+    readers = RowCacheInvalidator(
+        context,
+        SimpleNamespace(on_reload_requested=lambda _: None),
+        SimpleNamespace(mark_changed=list, restart_full_read=list),
+    )  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, is_kept]
 
@@ -416,7 +424,9 @@ def test_changed_alias_or_uri_row_invalidates_cache(context, table, kind):
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
     changes = {table: [["carol", *rest], ["Alice", *rest]]}
-    RowCacheInvalidator(context, None).on_rows_changed(changes)  # type: ignore[arg-type]
+    RowCacheInvalidator(context, None, SimpleNamespace(mark_changed=list, restart_full_read=list)).on_rows_changed(
+        changes
+    )  # type: ignore[arg-type]
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, True]
 
 

@@ -29,7 +29,18 @@ from workers.tables.persistent import open_and_resize_table
 from workers.tables.shared_files import SharedTables
 from workers.timekeeper.process import TableSweeper
 
-TABLES = ("location", "subscriptions", "waking", "dialogs", "answers", "destinations", "dns", "table-rates", "bans")
+TABLES = (
+    "location",
+    "subscriptions",
+    "waking",
+    "dialogs",
+    "answers",
+    "destinations",
+    "dns",
+    "table-rates",
+    "bans",
+    "directory",
+)
 SIZES = (3_000, 4_500, 7_000, 9_000, 12_000)  # large, so that a few hundred records fill a table
 LAST_HEADER_WORD = layout.HEADER_BYTES - 8
 NEVER = 1 << 62

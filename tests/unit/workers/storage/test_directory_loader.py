@@ -1,0 +1,152 @@
+"""The user directory agrees with the database, or else says that it does not know."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD
+from tests.support.storage.sqlite_database import empty_database
+from workers.runtime.user_directory import open_directory_records, publish_directory_demand
+from workers.settings.sections import Config
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database_set import DatabaseSet
+from workers.storage.directory_loader import DirectoryLoader
+
+ADDRESSES = [(name, domain) for name in ("100", "bob", "Bob", "+49301", "+49302", "4930333") for domain in "abc"]
+FULL_READ_S = 480
+
+
+class Node:
+    def __init__(self, context):
+        self.context, self.databases, self.now = context, DatabaseSet(context), time.monotonic()
+        self.loader, self.records = DirectoryLoader(context, self.databases), open_directory_records(context)
+        publish_directory_demand(context, True)
+
+    def execute(self, statement, *values):
+        with closing(sqlite3.connect(self.databases.databases[0].url.database)) as database, database:
+            database.execute("PRAGMA synchronous = OFF")
+            database.execute(statement, values)
+
+    def write(self, kind, name, domain, value):
+        table, columns = {
+            USER_RECORD: ("subscriber", ("username", "domain", "settings")),
+            ALIAS_RECORD: ("dbaliases", ("alias_username", "alias_domain", "username")),
+        }[kind]
+        self.execute(f"DELETE FROM {table} WHERE {columns[0]} = ? AND {columns[1]} = ?", name, domain)
+        if value is not None:
+            self.execute(f"INSERT INTO {table} ({', '.join(columns)}) VALUES (?, ?, ?)", name, domain, value)
+
+    def run(self, seconds=0):
+        self.now += seconds
+        while self.loader.tick(self.now):
+            pass
+
+    def get(self, name, domain="a", kind=USER_RECORD, age_s=0):
+        """Return a value, None for nobody, or "unknown"."""
+        values = self.records.get(kind, name, domain, int(time.time()) + age_s)
+        return "unknown" if values is None else values.get(domain)
+
+
+@pytest.fixture
+def use_domain():
+    return True
+
+
+@pytest.fixture
+def config(tmp_path, use_domain):
+    (tmp_path / "users.db").write_bytes(empty_database())
+    return Config.model_validate(
+        {
+            "node": {"domains": ["a"], "runtime_dir": tmp_path},
+            "location": {"capacity": 100},
+            "storage": {"urls": [f"sqlite:///{tmp_path}/users.db"]},
+            "auth": {"enabled": True, "cache": 64, "use_domain": use_domain},
+        }
+    )
+
+
+@pytest.fixture
+def node(context, monkeypatch):
+    monkeypatch.setattr("workers.storage.directory_loader.ROWS_PER_PAGE", 3)
+    monkeypatch.setattr("workers.storage.directory_rows.ROWS_PER_PAGE", 3)
+    node = Node(context)
+    yield node
+    node.databases.close()
+
+
+@pytest.mark.parametrize("use_domain", [True, False])
+def test_announced_change_is_never_undone_by_a_running_full_read(node):
+    chance, expected = random.Random(1), {}
+    node.run()
+    for step in range(400):
+        kind, address = chance.choice([USER_RECORD, ALIAS_RECORD]), chance.choice(ADDRESSES)
+        value = chance.choice([None, str(step), str(step)])
+        node.write(kind, *address, value)
+        expected[kind, address] = value and (value if kind == USER_RECORD else f"{value}@")
+        node.loader.mark_changed([address])
+        node.now += chance.choice([0, 2, FULL_READ_S])
+        node.loader.tick(node.now)
+        assert {(kind, each): node.get(*each, kind) for kind, each in expected} == expected
+
+
+def test_changes_by_sql_are_found_new_rows_within_seconds(node):
+    for name in ("alice", "bob", "dave", "erin"):
+        node.write(USER_RECORD, name, "a", "old")
+    assert node.get("alice") == node.get("carol") == "unknown"
+    node.run()
+    node.execute("UPDATE subscriber SET settings = 'new' WHERE username = 'alice'")
+    node.write(USER_RECORD, "bob", "a", None)
+    node.write(USER_RECORD, "carol", "A.", "new")
+    node.run(2)
+    assert [*map(node.get, ("alice", "bob", "carol"))] == ["old", "old", "new"]
+    node.run(FULL_READ_S)
+    assert [*map(node.get, ("alice", "bob", "carol"))] == ["new", None, "new"]
+
+
+def test_outage_keeps_the_records_for_a_week_and_loses_no_change(node, monkeypatch):
+    def fail(*_, **__):
+        raise DatabaseUnavailable
+
+    node.write(USER_RECORD, "alice", "a", "old")
+    node.run()
+    node.execute("UPDATE subscriber SET settings = 'new'")
+    with monkeypatch.context() as outage:
+        outage.setattr(node.databases, "fetch_rows", fail)
+        node.loader.mark_changed([("alice", "a")])
+        node.run(FULL_READ_S)
+    assert (node.get("alice", age_s=600_000), node.get("bob", age_s=600_000)) == ("old", None)
+    assert node.get("alice", age_s=604_801) == "unknown"
+    node.loader.apply_changes()
+    assert node.get("alice") == "new"
+
+
+def test_full_directory_never_says_that_a_user_is_nobody(node):
+    node.run()
+    names = [f"user{number}" for number in range(250)]
+    node.execute("INSERT INTO subscriber (username, domain) VALUES " + ", ".join(["(?, 'a')"] * len(names)), *names)
+    for seconds in (2, FULL_READ_S):
+        node.run(seconds)
+        assert {*map(node.get, names)} <= {"", "unknown"}
+        assert node.get("nobody") == "unknown"
+    assert [*map(node.get, names)].count("") > 180
+    node.execute("DELETE FROM subscriber WHERE id <= 150")
+    node.run(FULL_READ_S)
+    node.run(FULL_READ_S)
+    assert [*map(node.get, names)] == [None] * 150 + [""] * 100
+
+
+def test_directory_is_not_trusted_after_the_policy_stopped_using_it(node):
+    node.run()
+    publish_directory_demand(node.context, False)
+    node.run(2)
+    node.write(USER_RECORD, "alice", "a", "new")
+    node.run(FULL_READ_S)
+    assert (node.get("alice"), node.records.table.count) == ("unknown", 0)
+    publish_directory_demand(node.context, True)
+    node.run(1)
+    assert node.get("alice") == "new"

@@ -1,0 +1,224 @@
+"""Keeps the user directory (proxy/features/auth/directory_records.py) equal to the database.
+
+It reads both tables once per `cache_ttl`, their new rows every two seconds, and the names of a known change at once.
+All of that runs in the storage process's main loop, so an older read never overwrites a newer one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import orjson
+
+from proxy.errors import LockTimeout, ShmError
+from proxy.features.auth.directory_records import (
+    ALIAS_RECORD,
+    STATE_KEY,
+    USER_RECORD,
+    DirectoryRecords,
+    DirectoryState,
+    ValuesByDomain,
+)
+from proxy.registrar.domains import normalize_domain
+from proxy.shm.batch_scan import iter_batches
+from proxy.shm.node_health import publish_health_value
+from proxy.storage.queries import StorageQuery
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.user_directory import (
+    DIRECTORY_BACKLOG_KEY,
+    is_directory_in_use,
+    open_directory_records,
+)
+from workers.storage.aliases import UserAddress
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlStatementRejected
+from workers.storage.database_set import DatabaseSet
+from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
+from workers.storage.row_writer import split_into_write_chunks
+
+_KINDS: Final = (USER_RECORD, ALIAS_RECORD)
+_FULL_READ_INTERVAL_SHARE: Final = 0.8  # of `cache_ttl`
+_NEW_ROWS_INTERVAL_S: Final = 2.0
+_DEMAND_CHECK_INTERVAL_S: Final = 0.2
+_RETRY_INTERVAL_S: Final = 0.5
+_MAX_CHANGED_NAMES: Final = 5_000  # beyond this, the tables are read in full instead
+_NEVER_EXPIRES: Final = 0xFFFF_FFFF
+_MAX_WRITE_ATTEMPTS: Final = 5  # a compaction can make a commit fail
+
+
+class DirectoryLoader:
+    """The only writer of the user directory. It does nothing unless the policy uses the directory."""
+
+    def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
+        self._process_context, self._databases = process_context, databases
+        self._changed: set[UserAddress] = set()
+        self._full_read: Iterator[None] | None = None
+        self._confirmed: set[int] | None = None  # during a full read: the hashes of the keys and domains that exist
+        self._has_overflowed = False  # since the start of the last full read
+        self._last_ids = dict.fromkeys(_KINDS, -1)
+        self._full_read_at = self._new_rows_at = self._retry_at = 0.0
+        self._logged_error = ""
+
+    def on_refresh_request(self, query: StorageQuery) -> None:
+        """Note the names and domains in a query's fields as changed. Without any, read the tables in full."""
+        texts = [(field or b"").decode("utf-8", "replace") for field in query.fields]
+        if texts:
+            self.mark_changed(zip(texts[::2], texts[1::2], strict=False))
+        else:
+            self.restart_full_read()
+
+    def mark_changed(self, addresses: Iterable[UserAddress]) -> None:
+        """Have users or aliases read again by the next `apply_changes`."""
+        self._changed.update(addresses)
+        if len(self._changed) > _MAX_CHANGED_NAMES:
+            self._changed.clear()
+            self.restart_full_read()
+
+    def restart_full_read(self) -> None:
+        """Read both tables again from their first rows."""
+        self._full_read, self._confirmed, self._full_read_at = None, None, 0.0
+
+    def apply_changes(self) -> None:
+        """Read the changed names now. If the database fails, they stay in the backlog."""
+        if not self._changed:
+            return
+        try:
+            if (records := self._open_if_in_use()) is not None:
+                for chunk in split_into_write_chunks(sorted(self._changed)):
+                    self._read_addresses(records, chunk)
+            self._changed.clear()
+        except (DatabaseUnavailable, SqlStatementRejected) as error:
+            self._on_failure(error)
+        indicators = self._process_context.tables.periodic_task_runs
+        publish_health_value(indicators, DIRECTORY_BACKLOG_KEY, len(self._changed))
+
+    def tick(self, now: float) -> bool:
+        """Read the next page if one is due; return True if another one should follow at once."""
+        if now < self._retry_at:
+            return False
+        self.apply_changes()
+        if self._full_read is None and now < min(self._full_read_at, self._new_rows_at):
+            return False
+        if (records := self._open_if_in_use()) is None:
+            self.restart_full_read()
+            self._retry_at = now + _DEMAND_CHECK_INTERVAL_S
+            return False
+        try:
+            return self._read_next_page(records, now)
+        except (DatabaseUnavailable, SqlStatementRejected) as error:
+            self._on_failure(error)
+            if self._full_read is not None:
+                self.restart_full_read()
+            return False
+
+    def _open_if_in_use(self) -> DirectoryRecords | None:
+        """Return the directory, or None if the policy does not use it."""
+        records = open_directory_records(self._process_context)
+        if records is None or is_directory_in_use(self._process_context):
+            return records
+        _write(records, STATE_KEY, None)  # the records become outdated from now on
+        return None
+
+    def _on_failure(self, error: Exception) -> None:
+        is_rejected = isinstance(error, SqlStatementRejected)  # an outage is logged elsewhere
+        self._retry_at = time.monotonic() + (_NEW_ROWS_INTERVAL_S if is_rejected else _RETRY_INTERVAL_S)
+        if is_rejected and str(error) != self._logged_error:
+            self._logged_error = str(error)
+            self._process_context.log.error("user directory not loaded", reason=error)
+
+    def _read_next_page(self, records: DirectoryRecords, now: float) -> bool:
+        if self._full_read is None and now >= self._full_read_at:
+            self._full_read = self._read_everything(records)
+            self._full_read_at = now + self._process_context.config.auth.cache_ttl * _FULL_READ_INTERVAL_SHARE
+        if self._full_read is not None:
+            for _ in self._full_read:
+                return True
+            self._full_read = None
+        has_more = any([self._copy_page(records, kind) for kind in _KINDS])  # noqa: C419 - both are read
+        self._new_rows_at = now if has_more else now + _NEW_ROWS_INTERVAL_S
+        return has_more
+
+    def _read_everything(self, records: DirectoryRecords) -> Iterator[None]:
+        """Copy both tables and remove all other records, a page per step."""
+        started_at, previous = time.time(), records.read_state()
+        if previous is None:  # reserves the room for this record
+            _write(records, STATE_KEY, DirectoryState(0, True, records.use_domain))
+        self._confirmed, self._has_overflowed, self._last_ids = (
+            (confirmed := set[int]()),
+            False,
+            dict.fromkeys(_KINDS, -1),
+        )
+        for kind in _KINDS:
+            while self._copy_page(records, kind):
+                yield
+        for batch in iter_batches(records.table.scan, ROWS_PER_PAGE):
+            for key, payload in batch:
+                values = {} if key == STATE_KEY else orjson.loads(payload)
+                kept = {domain: value for domain, value in values.items() if hash((key, domain)) in confirmed}
+                if kept != values:
+                    self._store(records, key, kept)
+            yield
+        self._confirmed, self._logged_error = None, ""
+        _write(records, STATE_KEY, DirectoryState(started_at, not self._has_overflowed, records.use_domain))
+
+    def _copy_page(self, records: DirectoryRecords, kind: bytes) -> bool:
+        """Copy the rows after the last one read; return True if there may be more."""
+        rows = read_page(self._databases, kind, self._last_ids[kind])
+        for row in rows:
+            key = self._confirm(records, kind, row)
+            if (values := records.read(key)).get(row.domain) != row.value:
+                self._store(records, key, values | {row.domain: row.value})
+            self._last_ids[kind] = row.id
+        return len(rows) == ROWS_PER_PAGE
+
+    def _read_addresses(self, records: DirectoryRecords, addresses: Iterable[UserAddress]) -> None:
+        normalized = [(name, normalize_domain(domain.encode()).decode()) for name, domain in addresses]
+        for kind in _KINDS:
+            found: dict[bytes, ValuesByDomain] = defaultdict(dict)
+            found |= {records.build_key(kind, *address): {} for address in normalized}
+            for row in read_named_rows(self._databases, kind, sorted({name for name, _ in normalized})):
+                found[self._confirm(records, kind, row)][row.domain] = row.value
+            for key, values in found.items():
+                if values != records.read(key):
+                    self._store(records, key, values)
+
+    def _confirm(self, records: DirectoryRecords, kind: bytes, row: DirectoryRow) -> bytes:
+        """Return the key of a row, and protect the row from the removal at the end of a running full read."""
+        key = records.build_key(kind, row.name, row.domain)
+        if self._confirmed is not None:
+            self._confirmed.add(hash((key, row.domain)))
+        return key
+
+    def _store(self, records: DirectoryRecords, key: bytes, values: ValuesByDomain) -> None:
+        """Write a record. If it does not fit, make workers ask the database for every name that they do not find."""
+        if _try_write(records, key, values or None):
+            return
+        if not self._has_overflowed:
+            self._has_overflowed = True
+            self._process_context.log.warning("user directory is full", remedy="raise [auth] cache, and restart")
+            if (state := records.read_state()) is not None:
+                _write(records, STATE_KEY, state._replace(is_complete=False))
+        _write(records, key, None)
+
+
+def _write(records: DirectoryRecords, key: bytes, content: DirectoryState | None) -> None:
+    """Write a record, or else remove it, which needs no room."""
+    if not _try_write(records, key, content and tuple(content)) and not _try_write(records, key, None):
+        raise ShmError("the user directory cannot be written")
+
+
+def _try_write(records: DirectoryRecords, key: bytes, content: object) -> bool:
+    payload = None if content is None else orjson.dumps(content)
+    for _ in range(_MAX_WRITE_ATTEMPTS):
+        try:
+            stored, cas_token = records.table.read_with_cas_token(key)
+            if stored == payload or records.table.commit(key, cas_token, payload, _NEVER_EXPIRES, 0):
+                return True
+        except LockTimeout:
+            continue
+        except (ShmError, ValueError):
+            return False
+    return False
