@@ -30,6 +30,7 @@ _CORRECTED_ANSWER_DIRECTIONS: Final = {
     (b"inactive", b"sendonly"): b"inactive",
     (b"inactive", b"recvonly"): b"inactive",
 }
+_HELD_DIRECTIONS: Final = (b"recvonly", b"sendonly")  # of the held party and of the one that holds it
 MAX_STREAMS: Final = 16  # an SDP with more m= lines is left as it is
 
 
@@ -145,6 +146,20 @@ def _update_bundle_group(sdp: bytes) -> bytes:
 def without_direction(sdp: bytes) -> bytes:
     """Return an SDP without direction attributes, which means `sendrecv`."""
     return _DIRECTION_PATTERN.sub(b"", sdp)
+
+
+def as_offer_to_holder(sdp: bytes, receiver_sdp: bytes) -> bytes:
+    """Return a held party's SDP as that party would offer it; any other SDP unchanged.
+
+    Its `recvonly` only answers the hold. In an offer, it would ask the receiver never to receive (RFC 6337 §5.3).
+    """
+    if b"a=recvonly" not in sdp:
+        return sdp
+    (head, streams), (_, slots) = _parse_streams(sdp), _parse_streams(receiver_sdp)
+    held = [x for x, slot in zip(streams, slots, strict=False) if (x.direction, slot.direction) == _HELD_DIRECTIONS]
+    if not any(stream.kind == b"audio" for stream in held):
+        return sdp
+    return head + b"".join(without_direction(x.text) + b"a=sendrecv\r\n" if x in held else x.text for x in streams)
 
 
 def without_sources(sdp: bytes) -> bytes:

@@ -23,7 +23,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from proxy.sip.sdp_narrowing import with_codec_of, with_crypto_suite_of
-from proxy.sip.sdp_streams import fit_streams
+from proxy.sip.sdp_streams import as_offer_to_holder, fit_streams
 
 # Longer than a re-INVITE can take, with its challenges and retries. An abandoned exchange reports no result.
 OFFER_TIMEOUT_S: Final = 200.0
@@ -57,6 +57,7 @@ class MoveOffer(SdpPath):
     def send(self, sdp: bytes | None = None) -> AsyncOperation:
         """Offer `sdp`, by default `peer_sdp`. Return the operation that is done when there is a `result`."""
         if sdp := self.peer_sdp if sdp is None else sdp:
+            sdp = as_offer_to_holder(sdp, self._recipient_sdp)
             if not self._passes_relays:
                 sdp = fit_streams(sdp, self._recipient_sdp, is_answer=False)
             change = Change(sdp, self._operation.finish, self, urgency=Urgency.RESTORES_AUDIO, waits_out_glare=False)

@@ -213,7 +213,8 @@ def test_held_call_stays_on_hold(office, reason, party):
     calls = connect(office)
     calls[party].hold(), office.start_move(reason), office.wait(2)
     assert "a=sendonly" in calls[1 - party].remote
-    assert "a=recvonly" in calls[party].remote
+    assert ("a=sendonly" in calls[party].local, "a=recvonly" in calls[1 - party].local) == (True, True)
+    assert "a=sendrecv" in calls[party].remote, "FreeSWITCH would stay on hold after an offer with recvonly"
     calls[party].hold(False)
     office.assert_connected(*calls)
 
