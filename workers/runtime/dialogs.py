@@ -17,6 +17,7 @@ from proxy.features.blf.notify import NotifySender
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.media_moves.mover import encode_check_request
 from proxy.features.pickup.call_pickup import add_pickup_branch
+from proxy.features.recording.recorder_set import SetsWithoutReinviteChecks
 from proxy.features.recording.recordings import enable_recording
 from proxy.features.uac.credentials import PartyCredentials
 from proxy.subscriptions.subscriptions import Subscriptions
@@ -120,6 +121,9 @@ def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerC
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
         enable_recording(worker)
+        worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks(
+            name for name, each in process_context.config.gateways.items() if not each.reinvite_checks
+        )
         worker.features[PartyCredentials] = PartyCredentials(
             (each.party_key, (each.username.encode(), each.password.encode()))
             for each in process_context.config.dialog.credentials

@@ -226,6 +226,11 @@ class GatewaySetSettings(SettingsSection):
     keep_uri: StrictBool = False
     """Keep the Request-URI unchanged, as registrars need. Otherwise its host is replaced with the gateway's."""
 
+    reinvite_checks: StrictBool = True
+    """For SIPREC recorders: send a re-INVITE when OPTIONS does not show that a recorder still has a session. Turn it
+    off for a recorder that restarts its files at each re-INVITE; see docs/recording.md.
+    """
+
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
     """Load the gateways from this database table."""
 

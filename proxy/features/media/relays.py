@@ -42,7 +42,7 @@ _QUALITY_KEYS: Final = (  # for quality.py and one_way_audio.py
     *(b"last packet", b"advertised endpoint", b"address", b"ingress SSRCs", b"average MOS", b"packet loss", b"jitter"),
 )
 _MONITORING_KEYS: Final = (b"endpoint", b"port", b"errors", b"statistics", b"totalstatistics", b"finaltimeoutsessions")
-_SUBSCRIPTION_KEYS: Final = (b"subscriptions", b"stats_out")  # for recording/audio_check.py
+_SUBSCRIPTION_KEYS: Final = (b"subscriptions", b"stats_out", b"bytes")  # for recording/audio_check.py
 _DELETE_RESPONSE_KEYS: Final = KeyFilter([*_RESULT_KEYS, *_QUALITY_KEYS], [b"tags", b"SSRC"])
 _OTHER_RESPONSE_KEYS: Final = KeyFilter(
     [*_RESULT_KEYS, *_QUALITY_KEYS, *_MONITORING_KEYS, *_SUBSCRIPTION_KEYS], [b"tags", b"SSRC"]

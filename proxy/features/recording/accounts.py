@@ -19,6 +19,8 @@ from proxy.limits.counters import MS_UNRECORDED, RECORDING_PAUSES
 
 # The relay's counts are a second apart, so its last ones cover a planned end of the audio that follows this soon.
 _RELAY_EVIDENCE_TTL_MS: Final = 2_000
+# Evidence is normally at most five seconds old, which is the interval of the re-INVITEs that replace OPTIONS.
+EVIDENCE_TTL_MS: Final = 6_000
 
 
 @dataclass(slots=True)
@@ -75,6 +77,8 @@ class Accounts:
             if state.phase in (RecordingPhase.RECORDING, RecordingPhase.UNRECORDED):
                 start_ms = state.phase_start_ms(call) if state.phase == RecordingPhase.RECORDING else 0
                 self.lost_since_ms = self.lost_since_ms or start_ms or self._worker.wall_ms
+                if 0 < start_ms < (expired_at_ms := self._worker.wall_ms - EVIDENCE_TTL_MS):
+                    self.lost_since_ms = expired_at_ms  # the time before is unknown, and must not end the call
             if state.phase == RecordingPhase.RECORDING:
                 state.enter_phase(RecordingPhase.UNRECORDED, call, call.ended_ms or self._worker.wall_ms)
             _write_off(state)
@@ -117,8 +121,8 @@ class Accounts:
             self.interrupt()
         if verdict is not Verdict.UNKNOWN:
             self._checked_at_ms = asked_at_ms
-        if verdict in (Verdict.UNKNOWN, Verdict.NO_AUDIO) and self._recorder.since_ms:
-            self.lost_since_ms = 0  # neither a silent control port nor silent parties prove a failure
+        elif self._recorder.since_ms:
+            self.lost_since_ms = 0  # a silent control port proves no failure
 
     # -- the recorder -----------------------------------------------------------------------------
 

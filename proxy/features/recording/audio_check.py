@@ -1,4 +1,7 @@
-"""Finds out from the relay's packet counts whether it sends the recorder the audio of each party."""
+"""Finds out from the relay's packet counts whether it sends the recorder the audio of each party.
+
+The counts are cumulative, and a verdict depends only on two readings, however far apart they are.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +11,21 @@ from typing import Any, Final, NamedTuple
 
 from proxy.features.media.relays import NgResponse, is_unknown_session
 
-# Fewer packets between two checks may be RTCP, comfort noise or the end of a DTMF event, which a recorder does not get.
+# Fewer packets between two checks may be RTCP.
 _MIN_AUDIBLE_PACKETS: Final = 5
+# The relay need not copy DTMF events and comfort noise, and does not count them separately. Their packets are at most
+# this large, with header extensions and an SRTP tag. Those of G.729 are as small, so their copies cannot be demanded.
+_MAX_NON_SPEECH_PACKET_BYTES: Final = 64
 
 
 class Verdict(Enum):
     """The result of comparing the relay's packet counts with those of the previous check."""
 
-    SENT = 1  # it has sent the audio of each audible party
-    UNDECIDED = 2  # the next check tells
+    SENT = 1  # it has sent the speech of each party, if there was any
+    UNDECIDED = 2  # a later check tells
     UNKNOWN = 3  # it has not responded
-    NO_AUDIO = 4  # it has got nothing from either party, although the call is not on hold
-    NOT_SENT = 5  # it has lost the session, or an audible stream is not among those that the recorder takes
-    BROKEN = 6  # a subscription does not work
+    NOT_SENT = 4  # it has lost the session, or an audible stream is not among those that the recorder takes
+    BROKEN = 5  # a subscription does not work
 
 
 class StreamCounts(NamedTuple):
@@ -30,6 +35,7 @@ class StreamCounts(NamedTuple):
     sent: int | None = 0  # None with rtpengine 10.5, which does not count them
     has_destination: bool = False
     received_elsewhere: int = 0  # in the party's other audio streams, which the subscription does not copy
+    received_bytes: int = 0  # in `received`
 
 
 def read_counts(response: Any, tag: bytes) -> StreamCounts | None:
@@ -38,17 +44,16 @@ def read_counts(response: Any, tag: bytes) -> StreamCounts | None:
         leg = response[b"tags"][tag]
         source = response[b"tags"][leg[b"subscriptions"][0][b"tag"]]
         own_media = next(media for media in leg[b"medias"] if media[b"type"] == b"audio")
-        received, *others = (
-            int(media[b"streams"][0][b"stats"][b"packets"]) for media in source[b"medias"] if media[b"type"] == b"audio"
-        )
+        copied, *others = (media[b"streams"][0][b"stats"] for media in source[b"medias"] if media[b"type"] == b"audio")
         stream = own_media[b"streams"][0]
         endpoint = stream.get(b"endpoint") or {}
         has_address = bool(endpoint.get(b"port")) and endpoint[b"address"] not in (b"0.0.0.0", b"::")
         return StreamCounts(
-            received,
+            int(copied[b"packets"]),
             int(stream[b"stats_out"][b"packets"]) if b"stats_out" in stream else None,
             has_address and b"send" in own_media[b"flags"],
-            sum(others),
+            sum(int(each[b"packets"]) for each in others),
+            int(copied.get(b"bytes", 0)),
         )
     except (AttributeError, LookupError, StopIteration, TypeError, ValueError):
         return None
@@ -61,7 +66,6 @@ class AudioCheck:
         """Check the subscriptions with these tags. If another worker has made them, their totals are judged first."""
         self.tags = tags
         self._previous: Sequence[StreamCounts] | None = None if is_new else [StreamCounts() for _ in tags]
-        self._was_quiet = False
 
     def judge(
         self, responses: Sequence[NgResponse | None], senders: Sequence[bool], unsent_streams: bytes, is_moving: bool
@@ -89,10 +93,9 @@ class AudioCheck:
             for now, before in zip(counts, previous, strict=True)
         ):
             return Verdict.NOT_SENT
+        if all(senders) and not any(each.received for each in counts):
+            return Verdict.UNDECIDED  # the parties' audio may be bypassing the relay
         received = [now.received - before.received for now, before in zip(counts, previous, strict=True)]
-        was_quiet, self._was_quiet = self._was_quiet, all(senders) and not any(received)
-        if self._was_quiet:
-            return Verdict.NO_AUDIO if was_quiet else Verdict.UNDECIDED
         audible = [index for index, count in enumerate(received) if senders[index] and count >= _MIN_AUDIBLE_PACKETS]
         missing = [index for index in audible if not _has_sent(counts[index], previous[index])]
         if missing:
@@ -101,4 +104,9 @@ class AudioCheck:
 
 
 def _has_sent(counts: StreamCounts, previous: StreamCounts) -> bool:
-    return counts.has_destination and (counts.sent is None or counts.sent != previous.sent)
+    """Return False if a subscription has no destination, or has sent nothing although its party has spoken."""
+    mean_bytes = (counts.received_bytes - previous.received_bytes) / (counts.received - previous.received)
+    has_missed_speech = (
+        mean_bytes > _MAX_NON_SPEECH_PACKET_BYTES and counts.sent is not None and counts.sent == previous.sent
+    )
+    return counts.has_destination and not has_missed_speech

@@ -23,6 +23,7 @@ from proxy.features.dialog_tracking.call_setup.admission import is_emergency_cal
 from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.gateways.failover import Gateways, has_free_channel
 from proxy.features.media.anchoring import MediaAnchor, is_media_anchored, load_media_session
+from proxy.features.recording.accounts import EVIDENCE_TTL_MS
 from proxy.features.recording.metadata import derive_id
 from proxy.features.recording.participants import encode_participant
 from proxy.features.recording.recorded_call import (
@@ -42,8 +43,6 @@ CONFIRMATION_TIMEOUT_S: Final = 2.0
 CONFIRMATION_POLL_S: Final = 0.1
 DEFAULT_MAX_GAP_S: Final = 10  # of a required recording; a silent recorder is replaced well within that
 _MAX_GAP_RANGE_S: Final = (2, 3_600)
-# Evidence is at most five seconds old, which is the interval of the checks of a recorder that accepts no OPTIONS.
-_EVIDENCE_TTL_MS: Final = 6_000
 _PROFILES: Final = ("", "rtp", "srtp")
 _MAX_NAME_BYTES: Final = 128
 _MAX_HEADER_BYTES: Final = 2_048
@@ -251,7 +250,7 @@ def describe_recording(tracker: DialogTracker, call: Dialog, now_ms: int) -> dic
         "recorder": state.recorders.splitlines()[-1].decode() if has_recorder and state.recorders else None,
         "confirmed_at": state.confirmed_ms / 1_000 or None,
         "max_gap": state.max_gap_ms / 1_000,
-        **summarize_recording(recorded.call, now_ms, _EVIDENCE_TTL_MS),
+        **summarize_recording(recorded.call, now_ms, EVIDENCE_TTL_MS),
     }
 
 
@@ -263,7 +262,7 @@ def _name_state(recorded: RecordedCall, now_ms: int) -> str:
         return "pausing" if state.source_tags else "paused"
     if state.phase != RecordingPhase.RECORDING:
         return "unrecorded"
-    is_confirmed = state.confirmed_ms == state.phase_since_ms and now_ms - state.confirmed_ms <= _EVIDENCE_TTL_MS
+    is_confirmed = state.confirmed_ms == state.phase_since_ms and now_ms - state.confirmed_ms <= EVIDENCE_TTL_MS
     return "recording" if is_confirmed else "unconfirmed"
 
 

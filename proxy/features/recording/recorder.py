@@ -110,10 +110,11 @@ class Recorder:
             return self._set.select_host(state)
         return sdp.find_address(session.recorder_sdp) or self._set.find_host(session.name)
 
-    def _get_check(self, leg: Leg) -> RecorderCheck:
+    def _get_check(self, leg: Leg, state: RecordingState, name: bytes) -> RecorderCheck:
         if self._check is None or self._check.leg.reference != leg.reference:
             self._close_check()
-            self._check = RecorderCheck(leg, self._accounts, self._on_change)
+            probe = None if self._set.allows_reinvite_checks(state) else partial(self._set.probe, name, self._key)
+            self._check = RecorderCheck(leg, self._accounts, self._on_change, probe)
         return self._check
 
     def _close_check(self) -> None:
@@ -139,7 +140,7 @@ class Recorder:
             on_result = partial(self._on_result, state.leg_key, offer, metadata)
             change = Change(sdp.with_version(offer, session.version), on_result, headers=_REQUIRE_LINE + state.headers)
             change.attachment, change.contact_parameters = metadata, FEATURE_TAG
-            check = self._get_check(leg)
+            check = self._get_check(leg, state, session.name)
             change.on_postponed = partial(check.on_response, self._worker.wall_ms)
             check.on_request_sent()
             leg.modify(change)
@@ -202,7 +203,7 @@ class Recorder:
                 found[0].confirm()
                 self._worker.counters.add(RECORDER_SESSIONS, 1)
                 update_recording(call, partial(_list_recorder, session.name))
-            self._get_check(found[0]).on_response(self._worker.wall_ms)
+            self._get_check(found[0], state, session.name).on_response(self._worker.wall_ms)
         self._on_change()
 
     def _may_find_better_recorder(self, state: RecordingState, session: RecorderSession) -> bool:
@@ -223,7 +224,7 @@ class Recorder:
         """Ask the recorder whether it still has the session."""
         found, session = self._find_leg(state.leg_key), self.load_session(state)
         if found is not None and session is not None:
-            self._get_check(found[0]).run()
+            self._get_check(found[0], state, session.name).run()
 
     def refresh_if_due(self, state: RecordingState) -> None:
         """Have the step send a re-INVITE, if pings do not show that the recorder still has the session."""
@@ -259,7 +260,7 @@ class Recorder:
                     self._accounts.enter(RecordingPhase.UNRECORDED, ended.ended_ms)
             self.give_up(call, state, name, "it has hung up" if name else "the INVITE was interrupted")
             return True
-        cause = self._find_failure(self._get_check(found[0]), state, session.name)
+        cause = self._find_failure(self._get_check(found[0], state, session.name), state, session.name)
         if cause:
             self.give_up(call, state, session.name, cause)
         return bool(cause)

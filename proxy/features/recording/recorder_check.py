@@ -23,6 +23,8 @@ _RESPONSE_TIME_SAMPLES: Final = 30
 _MAX_FAILED_PINGS: Final = 2  # a single one may have crossed the closing of an idle connection
 _STATUS_NO_SUCH_DIALOG: Final = 481
 
+Probe = Callable[[Callable[[bool], None]], None]
+
 
 class _Ping(NamedTuple):
     cseq: int
@@ -34,10 +36,15 @@ class RecorderCheck:
 
     Only a 2xx shows that the recorder has the session. A 503 may come from a load balancer, or from this server's own
     transport layer when the recorder's port is closed. A recorder that accepts no OPTIONS gets re-INVITEs instead.
+
+    `probe` is given if the operator has forbidden those re-INVITEs. It pings the recorder outside the session, and
+    calls its argument with True if the recorder is running. A session that is in doubt then counts as lost.
     """
 
-    def __init__(self, leg: Leg, accounts: Accounts, on_change: Callable[[], None]) -> None:
+    def __init__(self, leg: Leg, accounts: Accounts, on_change: Callable[[], None], probe: Probe | None) -> None:
         self.leg, self._worker = leg, leg.worker
+        self._probe = probe
+        self._is_probing = False  # `probe` has replaced the pings in the session
         self._accounts: Accounts | None = accounts
         self._on_change = on_change
         self._pending_pings: deque[_Ping] = deque()
@@ -80,8 +87,10 @@ class RecorderCheck:
             self.on_request_sent()
             self._ping()
         elif now_ms >= self._next_refresh_ms:
-            self.needs_refresh = self._next_refresh_ms > 0
-            self._next_refresh_ms = now_ms + (_REFRESH_INTERVAL_MS if self.needs_refresh else _OVERDUE_MS)
+            has_ping_failed = self._next_refresh_ms > 0
+            self.needs_refresh = has_ping_failed and self._probe is None
+            self._is_probing = has_ping_failed and self._probe is not None
+            self._next_refresh_ms = now_ms + (_REFRESH_INTERVAL_MS if has_ping_failed else _OVERDUE_MS)
             self._ping()
 
     def _ping(self) -> None:
@@ -89,7 +98,15 @@ class RecorderCheck:
         if len(self._pending_pings) >= _MAX_PENDING_PINGS:
             self.leg.abandon_ping(self._pending_pings.popleft().cseq)
         now_ms = self._worker.wall_ms
-        self._pending_pings.append(_Ping(self.leg.ping(partial(self._on_ping_status, now_ms)), now_ms))
+        if self._probe is not None and self._is_probing:
+            self._pending_pings.append(_Ping(0, now_ms))
+            self._probe(partial(self._on_probe_result, now_ms))
+        else:
+            self._pending_pings.append(_Ping(self.leg.ping(partial(self._on_ping_status, now_ms)), now_ms))
+
+    def _on_probe_result(self, sent_at_ms: int, is_running: bool) -> None:
+        if _Ping(0, sent_at_ms) in self._pending_pings:  # otherwise it has been abandoned
+            self._on_ping_status(sent_at_ms, 200 if is_running else 503)
 
     def _forget_pings(self, until_ms: int) -> None:
         """Stop the pings before one that has succeeded, because their lower CSeq would get 500 (RFC 3261 §12.2.2)."""
@@ -105,10 +122,10 @@ class RecorderCheck:
             self._forget_pings(sent_at_ms)
             self._response_times_ms.append(self._worker.wall_ms - sent_at_ms)
             if may_have_restarted:
-                self._ask_by_reinvite()
+                self._doubt_session()
             else:
                 self.on_response(sent_at_ms)
-        elif status == _STATUS_NO_SUCH_DIALOG:
+        elif status == _STATUS_NO_SUCH_DIALOG and self._accepts_pings:  # some recorders respond so to every OPTIONS
             self.has_lost_session = True
             self._on_change()
         elif self._accepts_pings and not self._worker.transaction_layer.is_full():
@@ -126,11 +143,12 @@ class RecorderCheck:
         """The response time beyond which the recorder has probably missed the first transmissions of a ping."""
         return max(_OVERDUE_MS, 2 * max(self._response_times_ms))
 
-    def _ask_by_reinvite(self) -> None:
+    def _doubt_session(self) -> None:
         """Take no evidence from a ping after a silence, because some recorders accept any OPTIONS after a restart."""
         self._report_if_overdue()
         self._waiting_since_ms = self._failed_pings = self.stalls_at_ms = 0
-        self.needs_refresh = True
+        self.needs_refresh = self._probe is None
+        self.has_lost_session |= self._probe is not None
         self._on_change()
 
     def on_request_sent(self) -> None:

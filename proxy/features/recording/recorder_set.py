@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from proxy.constants import TCP, UDP
+from proxy.constants import TCP, UDP, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.branch_states import CALLING
+from proxy.core.client_request import STATUS_TIMEOUT, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.feature_state.recording import RecordingState
+from proxy.features.b2bua.refer import derive_dialog_key_for_new_call
 from proxy.features.gateways.failover import Gateways, relay_to
 from proxy.features.gateways.gateway_sets import FailoverTimeouts
+from proxy.features.gateways.health_check import build_options_ping
+from proxy.features.gateways.results import STATUS_UNAVAILABLE
 from proxy.features.uac.dialog_client import OneShotCallback
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
@@ -23,6 +28,10 @@ _TCP_ATTEMPT_S: Final = 1.5
 # A working recorder sends 100 Trying within 200 ms (RFC 3261 §17.2.1). The next one must record within three seconds.
 _FIRST_RESPONSE_TIMEOUT_S: Final = 2.5
 _DEFAULT_TIMEOUT_S: Final = FailoverTimeouts().response_timeout
+
+
+class SetsWithoutReinviteChecks(frozenset[str]):
+    """The names of the gateway sets with `reinvite_checks = false`, in `worker.features`."""
 
 
 class RecorderSet:
@@ -52,6 +61,27 @@ class RecorderSet:
     def allows_early_failover(self, state: RecordingState) -> bool:
         """Return True if a silent recorder may be replaced before `silence`, because the operator has not raised it."""
         return self.timeout_s(state) <= _DEFAULT_TIMEOUT_S
+
+    def allows_reinvite_checks(self, state: RecordingState) -> bool:
+        """Return the set's `reinvite_checks` setting. A group in a table, named like `set:1`, has that of `set`."""
+        names = self._worker.features.get(SetsWithoutReinviteChecks)
+        return not names or state.gateway_set.decode().partition(":")[0] not in names
+
+    def probe(self, name: bytes, call_key: bytes, on_result: Callable[[bool], None]) -> None:
+        """Send a recorder an OPTIONS outside any dialog. `on_result` gets True if the recorder itself responds."""
+        if (gateway := self._find_gateway(name)) is None:
+            on_result(False)
+            return
+        seed = b"recorder probe %b %d" % (call_key, self._worker.wall_ms)
+        token = self._worker.branch_and_route_signer.via_branch_for_own_request(seed)
+        key = derive_dialog_key_for_new_call(call_key, token.removeprefix(VIA_BRANCH_MAGIC_COOKIE))
+
+        def on_status(status: int) -> None:
+            on_result(status not in (0, STATUS_TIMEOUT, STATUS_UNAVAILABLE))
+
+        build = partial(build_options_ping, gateway.uri, key.partition(b"\0")[0])
+        request = UacRequest(self._worker, "OPTIONS", seed, build, on_status)
+        request.send_to(gateway.uri, gateway.socket, gateway.advertised_hostport)
 
     def select_host(self, state: RecordingState) -> str:
         """Select the recorder for the next INVITE, and return the host of its URI; empty if there is none."""

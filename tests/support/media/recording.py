@@ -193,6 +193,9 @@ class RecordingOffice(Office):
         self.sockets, self._socket_of = ExitStack(), {}
         self.record_options = {}
         self.muted: set[Session] = set()
+        self.signals: dict[
+            Session, tuple[int, bytes]
+        ] = {}  # the payload type and payload that replace a party's speech
         self.sequence_by_call: dict[Session, int] = {}  # of its last packet
         self._srtp_by_call: dict[Session, SrtpStream] = {}
         self._speakers: tuple[Session, ...] = ()  # the parties that should be recorded
@@ -303,7 +306,7 @@ class RecordingOffice(Office):
         _wait_until_read(self.relay.host)
         self.relay.ng_command("ping")
         decoded = self._list_decoded_tracks()
-        expected_count = 0 if self._is_paused else len({*talkers} & {*self._speakers})
+        expected_count = 0 if self._is_paused else len({*talkers} & {*self._speakers} - {*self.signals})
         if len(decoded) < expected_count:
             _wait_until_asleep(self.relay.process.pid)
             decoded |= self._list_decoded_tracks()
@@ -316,7 +319,8 @@ class RecordingOffice(Office):
     def _send_packet(self, call: Session) -> None:
         number = self.sequence_by_call[call] = self.sequence_by_call.get(call, 0) + 1
         ssrc, remote = socket.inet_aton(call.endpoint.host), streams_of(call.remote)[0]
-        packet = struct.pack("!BBHI4s", 0x80, int(call.codecs[0]), number & 0xFFFF, number * 160, ssrc) + PAYLOAD
+        payload_type, payload = self.signals.get(call, (int(call.codecs[0]), PAYLOAD))
+        packet = struct.pack("!BBHI4s", 0x80, payload_type, number & 0xFFFF, number * 160, ssrc) + payload
         if key := _find_key(streams_of(call.local)[0]):
             packet = self._srtp_by_call.setdefault(call, SrtpStream(key)).encrypt(packet)
         self._socket(call).sendto(packet, (remote.address, remote.port))

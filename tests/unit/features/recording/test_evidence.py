@@ -33,17 +33,42 @@ def test_session_that_the_relay_has_lost_is_a_gap_although_the_call_is_not_moved
     assert office.finish(calls[0])[0]["seconds_unrecorded"] >= 6
 
 
-@pytest.mark.parametrize("kind", ["muted party", "hold", "silent hold", "short silence"])
+@pytest.mark.parametrize("kind", ["muted party", "hold", "silent hold", "mutual silence"])
 def test_party_that_sends_nothing_is_no_gap(office, kind):
     calls = office.connect()
     office.wait(2)
     if "hold" in kind:
         calls[0].hold()
-    office.muted.update({"muted party": calls[:1], "hold": (), "silent hold": calls, "short silence": calls}[kind])
-    office.wait(1 if kind == "short silence" else 5)
+    office.muted.update({"muted party": calls[:1], "hold": (), "silent hold": calls, "mutual silence": calls}[kind])
+    office.wait(5)
     office.muted.clear(), office.wait(2)
     assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
     assert len(office.recorders[0].invites) == 1
+
+
+def test_silence_at_the_start_and_at_the_end_is_no_gap(office):
+    calls = office.connect()
+    office.muted.update(calls), office.wait(5)
+    office.muted.clear(), office.wait(1)
+    office.muted.update(calls), office.wait(5)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
+
+
+@pytest.mark.parametrize("profile", ["rtp", "srtp"])
+@pytest.mark.parametrize("signal", [(101, b"\x04\x8a\x00\xa0"), (13, b"\x50")], ids=["DTMF", "comfort noise"])
+def test_party_that_sends_only_digits_or_comfort_noise_is_no_gap(office, monkeypatch, profile, signal):
+    """rtpengine 10.5 does not count the packets that it sends, so only later versions can fail this test."""
+    monkeypatch.setitem(AUDIO_CODECS, "13", "CN/8000")
+    monkeypatch.setitem(AUDIO_CODECS, "101", "telephone-event/8000")
+    office.record_options = {"required": True, "max_gap": 3}
+    alice, bob = office.phone("alice", profile), office.phone("bob", profile)
+    alice.codecs = bob.codecs = ["8", "13", "101"]
+    calls = office.expect_recording_of(alice.dial("bob"), bob.call)
+    office.wait(2)
+    office.signals[calls[0]] = signal
+    office.wait(6)
+    assert (calls[0].is_ended, len(office.recorders[0].invites)) == (False, 1)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
 
 
 def test_call_without_any_audio_at_the_relay_is_not_called_recorded_nor_ended(office):
@@ -86,8 +111,9 @@ def test_recording_that_release_1_2_has_started_continues_without_a_gap(office):
     assert (len(office.recorders[0].invites), office.finish(calls[0])[0]["seconds_unrecorded"]) == (1, 0)
 
 
-def build_response(tag, received, sent, port=4000):
-    stream = {b"endpoint": {b"address": b"192.0.2.30", b"port": port}, b"stats": {b"packets": received}}
+def build_response(tag, received, sent, port=4000, packet_bytes=172):
+    stats = {b"packets": received, b"bytes": received * packet_bytes}
+    stream = {b"endpoint": {b"address": b"192.0.2.30", b"port": port}, b"stats": stats}
     stream |= {} if sent is None else {b"stats_out": {b"packets": sent}}
     medias = [{b"type": b"audio", b"flags": [b"send"], b"streams": [stream]}]
     return {b"tags": {tag: {b"subscriptions": [{b"tag": b"a"}], b"medias": medias}, b"a": {b"medias": medias}}}
@@ -98,7 +124,11 @@ def build_response(tag, received, sent, port=4000):
     [
         ((50, 50), Verdict.SENT),
         ((50, 0), Verdict.BROKEN),
-        ((4, 0), Verdict.SENT),  # comfort noise or RTCP
+        ((4, 0), Verdict.SENT),  # RTCP
+        ((50, 0, 4000, 16), Verdict.SENT),  # DTMF events
+        ((50, 0, 4000, 52), Verdict.SENT),  # those of a browser
+        ((50, 0, 4000, 92), Verdict.BROKEN),  # 10 ms of G.711
+        ((50, 0, 0, 32), Verdict.BROKEN),  # G.729 without a destination
         ((50, None), Verdict.SENT),  # rtpengine 10.5
         ((50, None, 0), Verdict.BROKEN),
         (("many", 50), Verdict.BROKEN),

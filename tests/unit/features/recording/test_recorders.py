@@ -7,6 +7,7 @@ import pytest
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.dialog.billing.ended_call import build_call_history_entry
 from proxy.features.gateways.health_check import GatewayProber
+from proxy.features.recording.recorder_set import SetsWithoutReinviteChecks
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.recording import PAYLOAD
 
@@ -175,22 +176,75 @@ def test_short_silence_is_a_false_alarm(office):
     assert summary["seconds_unrecorded"] <= 4.2
 
 
-def test_recorder_that_ignores_pings_keeps_the_call(office, monkeypatch):
-    first, receive = office.recorders[0], office.recorders[0].receive
-    monkeypatch.setattr(first, "receive", lambda message: message.cseq_method == "OPTIONS" or receive(message))
+def reject_pings(recorder, monkeypatch, status, also_outside_dialogs=False):
+    """Let a recorder respond to each OPTIONS in a session with this status; with 0, not at all."""
+    receive = recorder.receive
+
+    def receive_or_reject(message):
+        if message.cseq_method != "OPTIONS" or not (message.to_tag or also_outside_dialogs):
+            receive(message)
+        elif status and recorder.is_connected:
+            recorder.sip.received.append(message)
+            recorder.office.send(recorder, recorder.sip.reply(status, "OPTIONS"))
+
+    monkeypatch.setattr(recorder, "receive", receive_or_reject)
+
+
+@pytest.fixture(params=[True, False], ids=["re-INVITE checks", "no re-INVITE checks"])
+def has_reinvite_checks(request, office):
+    names = () if request.param else ("recorders",)
+    office.world.worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks(names)
+    return request.param
+
+
+@pytest.mark.parametrize("also_outside_dialogs", [False, True])
+@pytest.mark.parametrize("status", [0, 481, 501])
+def test_recorder_that_accepts_no_pings_keeps_the_call(
+    office, monkeypatch, has_reinvite_checks, status, also_outside_dialogs
+):
+    office.record_options["required"] = True
+    reject_pings(first := office.recorders[0], monkeypatch, status, also_outside_dialogs)
     calls = office.connect()
     office.wait(38), office.assert_recorded(*calls)
+    assert (len(first.invites) > 1) == has_reinvite_checks
     (summary,) = office.finish(calls[0])
     assert (summary["recorders"], summary["seconds_unrecorded"]) == (["first"], 0)
 
 
-def test_recorder_that_ignores_pings_is_replaced_once_it_fails(office, monkeypatch):
-    first, receive = office.recorders[0], office.recorders[0].receive
-    monkeypatch.setattr(first, "receive", lambda message: message.cseq_method == "OPTIONS" or receive(message))
+@pytest.mark.parametrize("fault", [loses_power, crashes])
+@pytest.mark.parametrize("status", [0, 481])
+def test_recorder_that_accepts_no_pings_is_replaced_once_it_fails(
+    office, monkeypatch, has_reinvite_checks, status, fault
+):
+    reject_pings(first := office.recorders[0], monkeypatch, status)
     calls = office.connect()
-    office.wait(7), first.lose_power(), office.wait(10)
+    office.wait(7), fault(office, first), office.wait(10 if has_reinvite_checks else 3)
     office.assert_recorded(*calls, by=1)
+    office.finish(calls[0], has_doubt=has_reinvite_checks and fault is crashes)
+
+
+@one_recorder
+@pytest.mark.parametrize("status", [0, 200])
+def test_recorder_that_may_have_restarted_gets_a_new_session_in_place_of_a_reinvite(office, monkeypatch, status):
+    office.world.worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks({"recorders"})
+    reject_pings(recorder := office.recorders[0], monkeypatch, status)
+    calls = office.connect()
+    office.wait(4), recorder.lose_power(), office.wait(2)
+    recorder.is_connected = True
+    office.wait(4), office.assert_recorded(*calls)
+    assert [invite.to_tag for invite in recorder.invites] == [b"", b""]
     office.finish(calls[0])
+
+
+def test_gap_after_a_long_time_without_evidence_does_not_end_the_call_at_once(office, monkeypatch):
+    office.world.worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks({"recorders"})
+    office.record_options["required"] = True
+    reject_pings(first := office.recorders[0], monkeypatch, 0, also_outside_dialogs=True)
+    calls = office.connect()
+    office.wait(20)
+    first.delay_ms = 1_400
+    office.restart_relay(), office.wait(5)
+    assert not calls[0].is_ended
 
 
 @pytest.mark.parametrize("seconds", [1, 3, 20])
