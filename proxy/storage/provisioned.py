@@ -31,6 +31,7 @@ RECORD_KEY_COLUMNS: Final[dict[str, tuple[str, ...]]] = {
     "load_balancer": ("dst_uri", "group_id"),
     "dr_rules": ("prefix", "groupid"),
     "dr_groups": ("username", "domain"),
+    "dialplan": ("dpid", "pr"),  # the order of the rows decides between rules with the same priority
     "rtpengine": ("socket", "set_id"),
 }
 DEFAULT_REPLICATED_TABLES: Final = (
@@ -47,6 +48,28 @@ DEFAULT_REPLICATED_TABLES: Final = (
     "dr_groups",
     "registrant",
 )
+DIALPLAN_TABLE: Final = "dialplan"  # a default too, but older versions lack it in the list above
+ADDED_TABLE_MARK: Final = "+"
+
+
+def group_replicated_tables(setting: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Split `[cluster] provisioned` into the main tables and the added ones, which are replicated separately.
+
+    Nodes exchange a group only if they have the same tables in it. With two groups, users are still replicated
+    during a rolling upgrade from version 1.3, and while a table is added to one node after the other.
+    """
+    main = tuple(name for name in setting if not name.startswith(ADDED_TABLE_MARK))
+    added = [name.removeprefix(ADDED_TABLE_MARK) for name in setting if name.startswith(ADDED_TABLE_MARK)]
+    if added:
+        main, added = DEFAULT_REPLICATED_TABLES, [*main, *added]
+    if set(main) == set(DEFAULT_REPLICATED_TABLES):
+        added.append(DIALPLAN_TABLE)
+    return main, tuple(sorted(set(added) - set(main)))
+
+
+def list_replicated_tables(setting: Sequence[str]) -> list[str]:
+    """Return all tables that `[cluster] provisioned` selects."""
+    return [name for group in group_replicated_tables(setting) for name in group]
 
 
 class ProvisionedRecordVersionAndChecksums(NamedTuple):

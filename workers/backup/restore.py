@@ -19,6 +19,7 @@ from proxy.dialog.encoding.header import format_cdr_dialog_id
 from proxy.errors import SipherdError
 from proxy.shm import table_ids
 from proxy.storage import schema
+from proxy.storage.provisioned import list_replicated_tables
 from workers.backup.archive import Access, Manifest, Member, unpack_archive
 from workers.backup.config_files import list_variables
 from workers.backup.config_restore import OUTSIDE_DIRECTORY, ConfigRestore, Report, make_directory
@@ -185,7 +186,12 @@ class _StateRestore:
                 table.name for table_id, table in _MIRROR_BY_TABLE_ID.items() if table_id in self._tables_of_peers
             ]
             empty_tables(
-                staged, [*mirrors, *self._config.cluster.provisioned, schema.provisioned_row_versions_table.name]
+                staged,
+                [
+                    *mirrors,
+                    *list_replicated_tables(self._config.cluster.provisioned),
+                    schema.provisioned_row_versions_table.name,
+                ],
             )
         staged.chmod(member.access.mode & 0o777)
         self._give_to_server(staged)

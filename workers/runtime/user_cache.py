@@ -10,6 +10,7 @@ from proxy.features.auth.result_cache import RESULT_NOT_FOUND, UserCache
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, subscriber_cache_key
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.batch_scan import iter_batches
+from proxy.storage.provisioned import list_replicated_tables
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
@@ -116,7 +117,7 @@ def apply_credential_invalidation(process_context: ChildProcessContext, invalida
     for key in user_cache_keys(config, invalidation.user, invalidation.realm):
         cache.invalidate(key)
     user, domain = invalidation.user.encode(), normalize_domain(invalidation.realm.encode())
-    if invalidation.is_user_deleted and "subscriber" in config.cluster.provisioned:
+    if invalidation.is_user_deleted and "subscriber" in list_replicated_tables(config.cluster.provisioned):
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.
         realm = config.auth.realm.encode() or domain

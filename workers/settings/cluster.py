@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictS
 from proxy.cluster.settings import ClusterTimers
 from proxy.errors import ConfigError
 from proxy.limits import bounds
-from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
+from proxy.storage.provisioned import ADDED_TABLE_MARK, DEFAULT_REPLICATED_TABLES
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.host_values import expand_variables, is_host_name
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
@@ -112,7 +112,8 @@ def _validate_sharing_tag_name(value: str) -> str:
 
 
 def _validate_table_name(value: str) -> str:
-    if not (value.isascii() and value.isidentifier() and len(value) <= 64):
+    name = value.removeprefix(ADDED_TABLE_MARK)
+    if not (name.isascii() and name.isidentifier() and len(name) <= 64):
         raise ValueError("is not a valid table name: use up to 64 letters, digits and _, not starting with a digit")
     return value
 
@@ -267,7 +268,8 @@ class ClusterSettings(ClusterMembershipSettings):
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
     docs/ha-database-per-node.md#replicating-users-and-gateways. `true` selects all tables of users,
-    domains, addresses and gateways.
+    domains, addresses and gateways, and the dial plan. A list replaces those, unless a name starts with `+`:
+    `["+customers"]` adds a table to them.
     """
 
     from_database: StrictBool = False

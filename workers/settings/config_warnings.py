@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES, list_replicated_tables
 from workers.settings.cluster_rules import find_cluster_config_warnings
 from workers.settings.exposure import (
     foreign_address_warnings,
@@ -21,6 +22,7 @@ from workers.settings.ineffective import find_ineffective_settings, find_setting
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
 from workers.settings.node_secret import guessable_secret_warnings
 from workers.settings.policy_importer import find_unusable_libraries
+from workers.settings.policy_tables import unreplicated_table_warnings
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.stir_warnings import find_stir_config_warnings
 
@@ -43,6 +45,7 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     yield from find_ineffective_settings(config)
     yield from guessable_secret_warnings(config.node)
     yield from find_cluster_config_warnings(config)
+    yield from _replaced_default_tables_warnings(config)
     yield from missing_hold_music_warnings(config)
     yield from find_stir_config_warnings(config.stir, now)
 
@@ -53,6 +56,7 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
 
     yield from script_config_warnings(script, config.routing.script, config)
     yield from _import_warnings(config, script)
+    yield from unreplicated_table_warnings(config, script.code)
     yield from find_settings_unused_by_policy(config, script.referenced_identifiers)
     yield from find_likely_policy_mistakes(config, script.referenced_identifiers)
 
@@ -76,6 +80,15 @@ def describe_policy(config: Config) -> str:
     """Return the path of the policy in use, marked as the bundled one if the configuration names none."""
     is_named = "script" in config.routing.model_fields_set
     return str(config.routing.script) if is_named else f"{config.routing.script} (bundled)"
+
+
+def _replaced_default_tables_warnings(config: Config) -> Iterator[str]:
+    tables = list_replicated_tables(config.cluster.provisioned)
+    if tables and set(tables).isdisjoint(DEFAULT_REPLICATED_TABLES):
+        yield (
+            "[cluster] provisioned replaces the default tables, so users and gateways are not replicated: "
+            f'write "+{tables[0]}" to add a table to them'
+        )
 
 
 def _ignored_policy_warnings(config: Config) -> Iterator[str]:

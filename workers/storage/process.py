@@ -38,7 +38,11 @@ from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery, decode_s
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, STATUS_KEY_FOR_HEALTH_PROBLEMS
+from workers.runtime.health_problems import (
+    STATUS_KEY_FOR_COMPARED_ROWS,
+    STATUS_KEY_FOR_HEALTH_PROBLEMS,
+    STATUS_KEY_FOR_POLICY_TABLES,
+)
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import replicated_data
 from workers.settings.sections import Config
@@ -60,7 +64,7 @@ from workers.storage.setup import describe_missing_sqlite_file
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
-from workers.storage.table_check import RequiredSqlTableChecker
+from workers.storage.table_check import PolicyTableChecker, RequiredSqlTableChecker
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.priority import use_batch_scheduling
 
@@ -189,7 +193,8 @@ class StorageProcess:
         self.publish_status()
 
     def _setup_provisioned_data(self) -> None:
-        """Set up the user directory, and the replication of users and other provisioned rows."""
+        """Set up the user directory, the replication of provisioned rows, and the check of the policy's tables."""
+        self.policy_table_checker = PolicyTableChecker(self.process_context, self.database_set)
         self.directory_loader = DirectoryLoader(self.process_context, self.database_set)
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
         self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
@@ -233,6 +238,7 @@ class StorageProcess:
             commit()
             self.subscriber_preloader = SubscriberPreloader(self.process_context, self.database_set)
             self.directory_loader.restart_full_read()
+            self.policy_table_checker = PolicyTableChecker(self.process_context, self.database_set)
             for mirrored_table in self.database_set.mirrored_tables:
                 mirrored_table.on_reload()
             if self.sql_only_registrar is not None:
@@ -322,6 +328,7 @@ class StorageProcess:
         self.database_set.poll_remote_changes(now)
         self.virtual_ip_takeover_watcher.tick(now)
         self.gateway_loader.start_load_if_due(now)
+        self.policy_table_checker.tick(now)
         if (
             self.required_table_checker.tick(now, self.query_handler.schema_errors)
             or now >= self.next_status_publish_at
@@ -545,6 +552,7 @@ class StorageProcess:
                         self.database_set.tombstone_purge_cutoff_by_table(int(time.time()))
                     ),
                     STATUS_KEY_FOR_COMPARED_ROWS: self.provisioning_replicator.has_compared_rows,
+                    STATUS_KEY_FOR_POLICY_TABLES: self.policy_table_checker.problems,
                     "databases": self.database_set.status_per_database(),
                     STATUS_KEY_FOR_HEALTH_PROBLEMS: self._describe_health_problems(),
                 }

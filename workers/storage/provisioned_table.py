@@ -88,9 +88,11 @@ class ReplicatedSqlTable:
         self.key_columns = list(key)
         self.primary_key = identity
         key_types = [item["type"] for item in inspector.get_columns(name) if item["name"] in identity]
+        integers = {item["name"] for item in inspector.get_columns(name) if isinstance(item["type"], Integer)}
+        self._is_first_key_column_integer = key[0] in integers
         self._has_integer_key = len(key_types) == 1 and isinstance(key_types[0], Integer)
         # An auto-increment id differs between databases, so it is not replicated.
-        self.columns = [item for item in columns if item in key or item not in identity]
+        self.columns = [item for item in columns if item in key or item not in identity or not self._has_integer_key]
         self._key_column_indexes = [self.columns.index(item) for item in self.key_columns]
         self._table: TableClause = table_clause(name, *map(column, columns))
         c = self._table.c
@@ -218,7 +220,10 @@ class ReplicatedSqlTable:
         """Read the database rows of the provisioned records with these keys, and return them grouped by record ID."""
         record_ids = {record_id_for_key(self.name, key) for key in keys}
         key_column = self._table.c[self.key_columns[0]]
-        query = self._all_rows_query.where(key_column.in_(sorted({key[0] for key in keys})))
+        # PostgreSQL does not compare an integer with text.
+        is_number = self._is_first_key_column_integer and all(key[0].removeprefix("-").isdecimal() for key in keys)
+        values = sorted({int(key[0]) if is_number else key[0] for key in keys})
+        query = self._all_rows_query.where(key_column.in_(values)).order_by(self._table.c[self.primary_key[0]])
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_primary_key_and_values, connection.execute(query)):
             if (record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))) in record_ids:

@@ -1,6 +1,6 @@
 """Replicates provisioned data, such as users and gateways, between the cluster nodes' databases.
 
-A thread scans the local database for changes and exchanges messages with the other nodes. The
+A thread for each group of tables scans the local database for changes and exchanges messages with the other nodes. The
 storage process's main loop passes these messages to and from the process that holds the cluster
 links (the clusterer). It also reloads whatever depends on the changed rows.
 """
@@ -11,14 +11,17 @@ import queue
 import threading
 import time
 from array import array
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
+from math import inf
 from typing import Any, Final
 
+from proxy.storage.provisioned import group_replicated_tables
 from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
+    ADDED_TABLES_PREFIX,
     ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
     DatabaseSyncResponse,
@@ -41,6 +44,7 @@ _MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
 # the interval is at least this multiple of the shorter of the last two scans, because one may have found an import
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
 _DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
+_ADDED_GROUP_WAIT_S: Final = 2.5 * _DATA_HASH_BROADCAST_INTERVAL_S  # a peer of version 1.3 never announces those tables
 _PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 # delay before querying a peer again that had nothing new
 _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
@@ -75,32 +79,52 @@ class ProvisioningReplicator:
         self._process_context = process_context
         self._cache_invalidator = readers
         self._wake_fd = wake_fd
-        self._peer_message_queue: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = queue.SimpleQueue()
-        tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
-        self._sync_thread: ProvisioningSyncThread | None = None
-        if tables:
-            self._sync_thread = ProvisioningSyncThread(
-                process_context, tables, self._peer_message_queue, self._post_to_main_loop
-            )
-            threading.Thread(target=self._sync_thread.run, daemon=True).start()
+        main, added = group_replicated_tables(
+            config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
+        )
+        self._main_inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
+        self._added_inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
+        self._is_added_group_announced = False
+        self._main_compared_at = inf
+        load_lock = threading.Lock()
+        groups = (
+            (main, self._main_inbox, self._post_to_main_loop),
+            (added, self._added_inbox, self._post_for_added_tables),
+        )
+        self._sync_threads = [
+            ProvisioningSyncThread(process_context, *group, load_lock) for group in groups if group[0]
+        ]
+        for sync_thread in self._sync_threads:
+            threading.Thread(target=sync_thread.run, daemon=True).start()
 
     def describe_failure(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if replication works."""
-        return "" if self._sync_thread is None else self._sync_thread.failure_reason
+        return next((each.failure_reason for each in self._sync_threads if each.failure_reason), "")
 
     @property
     def has_compared_rows(self) -> bool:
         """False until this node has been seen to have all rows of a peer."""
-        return self._sync_thread is None or self._sync_thread.has_caught_up_with_peer
+        is_compared = [each.has_caught_up_with_peer for each in self._sync_threads]
+        if is_compared != [True, False] or self._is_added_group_announced:
+            return all(is_compared)
+        self._main_compared_at = min(self._main_compared_at, time.monotonic())
+        return time.monotonic() >= self._main_compared_at + _ADDED_GROUP_WAIT_S
 
     def on_peer_message(self, query: StorageQuery) -> None:
-        """Queue a peer's provisioning replication message for the replication thread.
+        """Queue a peer's provisioning replication message for the replication thread of its tables.
 
         The message arrives as a storage query whose query ID holds the peer's node ID.
         """
-        if self._peer_message_queue.qsize() < MAX_QUEUED_PEER_MESSAGES:
-            self._peer_message_queue.put((query.query_id, query.fields[0] or b""))
+        message, inbox = query.fields[0] or b"", self._main_inbox
+        if message.startswith(ADDED_TABLES_PREFIX):
+            message, inbox = message.removeprefix(ADDED_TABLES_PREFIX), self._added_inbox
+            self._is_added_group_announced = True
+        if inbox.qsize() < MAX_QUEUED_PEER_MESSAGES:
+            inbox.put((query.query_id, message))
+
+    def _post_for_added_tables(self, output: tuple[int, bytes] | ChangedKeysByTable) -> None:
+        self._post_to_main_loop(output if isinstance(output, dict) else (output[0], ADDED_TABLES_PREFIX + output[1]))
 
     def _post_to_main_loop(self, output: tuple[int, bytes] | ChangedKeysByTable) -> None:
         self._thread_output_queue.put(output)
@@ -133,7 +157,9 @@ class ProvisioningSyncThread:
         tables: tuple[str, ...],
         inbound: queue.SimpleQueue[tuple[int, bytes]],
         post_to_loop: Any,
+        load_lock: AbstractContextManager[Any] = nullcontext(),  # noqa: B008 - it has no state
     ) -> None:
+        self._load_lock = load_lock  # only one thread may create the table of versions
         self._log = process_context.log
         self._peer_message_queue, self._post_to_main_loop = inbound, post_to_loop
         self._database_url_cycle = cycle(process_context.config.storage.sql_urls)
@@ -170,7 +196,8 @@ class ProvisioningSyncThread:
                 if database.is_standby():
                     raise DatabaseReadOnlyError(database.last_error)
                 if not is_loaded:
-                    self._row_replication_state.load_replication_state(wall_ms())
+                    with self._load_lock:
+                        self._row_replication_state.load_replication_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
                 self.failure_reason = self._replication_failure_reason()

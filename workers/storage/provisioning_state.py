@@ -18,6 +18,7 @@ from sqlalchemy import ColumnElement, Connection, bindparam, delete, inspect, or
 from proxy.errors import SipherdError
 from proxy.storage import schema
 from proxy.storage.provisioned import (
+    DIALPLAN_TABLE,
     NODE_ID_BITS_IN_VERSION,
     SYNC_BUCKET_COUNT,
     ProvisionedRecordVersionAndChecksums,
@@ -175,7 +176,9 @@ class ProvisioningSyncState:
             except (SqlStatementRejected, SipherdError) as error:
                 # otherwise every sync response would fail on this table
                 self.provisioned_tables_by_name.pop(name, None)
-                self._log_not_replicated(name, 0, error)
+                # Few use a dial plan, so its table is missed only once a peer sends rows for it.
+                if name != DIALPLAN_TABLE or self.read_only_database.run_in_transaction(_has_dialplan_table):
+                    self._log_not_replicated(name, 0, error)
             else:
                 self.replication_errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
@@ -410,6 +413,8 @@ class ProvisioningSyncState:
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
             record_id = record_id_for_key(record.table, record.key)
+            if record.table == DIALPLAN_TABLE and record.rows and record.table not in self.provisioned_tables_by_name:
+                self._log_not_replicated(record.table, 0, "it is missing: run `sipherd db create`")
             if record.table in self.provisioned_tables_by_name and self.record_index.should_accept_peer_record(
                 record.table, record_id, record.version, record.checksum
             ):
@@ -473,13 +478,10 @@ class ProvisioningSyncState:
         new_states = []
         for record in accepted:
             local_checksum = table.checksum_of_rows(stored.get(record_id_for_key(table.name, record.key), []))
-            new_states.append(
-                (
-                    table.name,
-                    record.key,
-                    ProvisionedRecordVersionAndChecksums(record.version, record.checksum, local_checksum),
-                )
-            )
+            state = ProvisionedRecordVersionAndChecksums(record.version, record.checksum, local_checksum)
+            if _loses_user_settings(table, columns, record):  # as an older version, it is fetched again
+                state = ProvisionedRecordVersionAndChecksums(record.version - 1, local_checksum, local_checksum)
+            new_states.append((table.name, record.key, state))
         if new_states:
             self._store_record_replication_states(connection, new_states)
         return new_states
@@ -507,6 +509,16 @@ def _scan_table_for_changes(
 ) -> tuple[ReplicatedSqlTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
     table = ReplicatedSqlTable(connection, name)
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
+
+
+def _has_dialplan_table(connection: Connection) -> bool:
+    return inspect(connection).has_table(DIALPLAN_TABLE)
+
+
+def _loses_user_settings(table: ReplicatedSqlTable, columns: list[str], record: ProvisionedRecord) -> bool:
+    """Return True if a peer's user has settings for which the local table has no column yet."""
+    is_dropped = table.name == schema.subscriber_table.name and "settings" in {*columns} - {*table.columns}
+    return is_dropped and any(row[columns.index("settings")] for row in record.rows)
 
 
 def _read_database_change_token(connection: Connection, tables: list[str]) -> Any:

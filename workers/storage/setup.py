@@ -18,7 +18,7 @@ from sqlalchemy.types import TypeEngine
 from proxy.errors import SipherdError
 from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
-from proxy.storage.provisioned import combine_checksums, row_checksum
+from proxy.storage.provisioned import combine_checksums, list_replicated_tables, row_checksum
 from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
@@ -414,9 +414,11 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     """List a database's provisioned records for `sipherd db rows`.
 
     Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
-    passwords or password hashes.
+    passwords or password hashes. `tables` is a value of `[cluster] provisioned`.
     """
-    return run_in_db_transaction(url, lambda item: list(_iter_record_checksum_lines(item, tables)))
+    return run_in_db_transaction(
+        url, lambda item: list(_iter_record_checksum_lines(item, list_replicated_tables(tables)))
+    )
 
 
 def _iter_record_checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
 
-from sqlalchemy import Table, false, literal_column, select
+from sqlalchemy import Select, Table, false, literal_column, quoted_name, select
+from sqlalchemy import table as table_clause
 
 from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_indicator
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind
 from workers.runtime.child import ChildProcessContext
+from workers.settings.policy_code import PolicyCode
+from workers.settings.policy_tables import find_policy_tables
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
+from workers.storage.subscribers import describe_missing_column
 
 _TABLE_CHECK_INTERVAL_S: Final = 10.0
 _CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a query has failed
@@ -23,6 +29,47 @@ _OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
     QueryKind.READ_URI_TABLE: schema.uri_table,
     QueryKind.ALIASES: schema.dbaliases_table,
 }
+
+
+class PolicyTableChecker:
+    """Periodically checks that a cluster node's database has what the policy needs; a standby runs no query."""
+
+    def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
+        self._process_context, self._databases = process_context, databases
+        self._next_check_at = 0.0
+        self._query_by_problem: dict[str, Select[Any]] | None = None
+        self.problems: list[str] = []
+
+    def tick(self, now: float) -> None:
+        """Update `problems` if a check is due."""
+        if now < self._next_check_at or not self._process_context.config.cluster.is_clustering_enabled:
+            return
+        if self._query_by_problem is None:
+            self._query_by_problem = dict(self._build_queries())
+        self._next_check_at = now + _CHECK_INTERVAL_AFTER_FAILURE_S
+        with suppress(DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
+            queries = self._query_by_problem.items()
+            self.problems = [problem for problem, query in queries if not _can_run(self._databases, query)]
+            if not self.problems:
+                self._next_check_at = now + _TABLE_CHECK_INTERVAL_S
+
+    def _build_queries(self) -> Iterator[tuple[str, Select[Any]]]:
+        tables = find_policy_tables(PolicyCode.decode(self._process_context.policy_bytecode))
+        for name in sorted(tables.read | tables.written):
+            source = table_clause(quoted_name(name, None if name.islower() else False))  # PostgreSQL folds its case
+            query: Select[Any] = select(literal_column("1")).select_from(source)
+            yield f"the database lacks the table {name}, which the policy queries", query
+        if tables.has_user_settings:
+            yield describe_missing_column("settings", "TEXT"), select(schema.subscriber_table.c.settings)
+
+
+def _can_run(databases: DatabaseSet, query: Select[Any]) -> bool:
+    """Return False if a query names a table or column that does not exist."""
+    try:
+        databases.fetch_rows(query.where(false()))
+    except SqlSchemaMismatch:
+        return False
+    return True
 
 
 class RequiredSqlTableChecker:
@@ -71,8 +118,4 @@ class RequiredSqlTableChecker:
         return tables
 
     def _can_read(self, table: Table) -> bool:
-        try:
-            self._databases.fetch_rows(select(literal_column("1")).select_from(table).where(false()))
-        except SqlSchemaMismatch:
-            return False
-        return True
+        return _can_run(self._databases, select(literal_column("1")).select_from(table))

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
+from proxy.storage.provisioned import list_replicated_tables
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.control.api.activation import ProvisioningChangeApplier, ProvisioningChangeNotAppliedError
 from workers.control.commands import CommandRegistry
@@ -83,7 +84,7 @@ class ClusterProvisioner(CommandGroup):
     def _wait_for_rows(self, change: CommittedChange) -> bool:
         """Return True as soon as this node's database has a peer's change, or False after a timeout."""
         config = self._process_context.config
-        is_replicated = (change.table or "subscriber") in config.cluster.provisioned
+        is_replicated = (change.table or "subscriber") in list_replicated_tables(config.cluster.provisioned)
         timeout_s = _REPLICATION_TIMEOUT_S if is_replicated else _SHARED_DATABASE_TIMEOUT_S
         return bool(self._poll_until(lambda: self._read_checksum(change) == change.checksum or None, timeout_s, 25))
 

@@ -251,7 +251,7 @@ def test_messages_pass_between_thread_and_process(context):
     between = ProvisioningReplicator(context, SimpleNamespace(on_rows_changed=changes.append), eventfd)
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 258, [b"heard"]))
-    assert (between._peer_message_queue.qsize(), between._peer_message_queue.get()) == (
+    assert (between._main_inbox.qsize(), between._main_inbox.get()) == (
         MAX_QUEUED_PEER_MESSAGES,
         (258, b"heard"),
     )
@@ -792,3 +792,32 @@ def test_bulk_copy_sends_only_new_rows_and_misses_no_later_change(context, tmp_p
     for _ in range(6):
         exchange(one, other)
     assert copied() == {*range(20), *range(1_000, 2_100)}
+
+
+def test_settings_that_a_table_could_not_store_are_fetched_again_after_its_upgrade(context, tmp_path):
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
+    in_database(other, "ALTER TABLE subscriber DROP COLUMN settings")
+    in_database(one, "INSERT INTO subscriber (username, suspended, settings) VALUES ('alice', 1, '{\"a\":1}')")
+    exchange(one, other)
+    assert in_database(other, "SELECT suspended FROM subscriber") == [(1,)]
+    in_database(other, "ALTER TABLE subscriber ADD settings TEXT")
+    for side in (one, other):
+        side.thread._next_table_scan_at = side.thread._next_data_hash_broadcast_at = 0.0
+        side.thread._sync_backoff_by_peer.clear()
+    exchange(one, other)
+    assert [in_database(side, "SELECT settings FROM subscriber") for side in (one, other)] == [[('{"a":1}',)]] * 2
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_added_tables_are_waited_for_only_if_a_peer_replicates_them(context, monkeypatch, is_announced):
+    monkeypatch.setattr(ProvisioningSyncThread, "run", lambda self: None)
+    cluster = context.config.cluster.model_copy(update={"provisioned": ("+t",), "bind": Endpoint("127.0.0.1", 5555)})
+    context.config = context.config.model_copy(update={"cluster": cluster})
+    replicator = ProvisioningReplicator(context, None, -1)
+    replicator._sync_threads[0].has_caught_up_with_peer = True
+    if is_announced:
+        replicator.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 2, [b"\x04hash"]))
+        assert (replicator._main_inbox.empty(), replicator._added_inbox.get()) == (True, (2, b"hash"))
+    assert not replicator.has_compared_rows
+    replicator._main_compared_at -= 5
+    assert replicator.has_compared_rows != is_announced

@@ -674,7 +674,7 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     storage.query(QueryKind.PROVISIONING_SYNC_FROM_PEER, b"theirs")
-    assert storage.process.provisioning_replicator._peer_message_queue.get_nowait() == (0, b"theirs")
+    assert storage.process.provisioning_replicator._main_inbox.get_nowait() == (0, b"theirs")
     messages = []
     storage.context.clusterer_mailbox = SimpleNamespace(put=lambda data: messages.append(data) or True)
     storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
