@@ -64,7 +64,9 @@ REGISTERED_SINCE_FIELD: Final = b"since"
 PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)
 # hosts that the REGISTER passed (source_hosts.py)
 REGISTERED_FROM_HOSTS_FIELD: Final = b"registered_from"
+OTHER_PORT_FIELD: Final = b"other_port"  # set if it leads to its sender's host, but to another UDP port
 UPSTREAM_REGISTRAR_FIELD: Final = b"registrar"  # at an edge proxy, the gateway that accepted it (registrars.py)
+DIGEST_USERNAME_FIELD: Final = b"digest_user"  # at an edge proxy, the accepted name if it is not that of the AoR
 # when the device last changed its address, in Unix ms, and checksums of its former addresses (devices.py)
 MOVES_FIELD: Final = b"moves"
 
@@ -80,3 +82,4 @@ TARGET_FROM_SIGNED_ROUTE_FLAG: Final = 4
 # Request-URI and Route of a request that has a To tag but not our signed Route
 TARGET_FROM_UNSIGNED_ROUTE_FLAG: Final = 8
 TARGET_DENIED_AS_TOLL_FRAUD_FLAG: Final = 16  # added when the check has failed
+TARGET_FROM_MESSAGE_FLAG: Final = 32  # the Request-URI of an untrusted sender's MESSAGE

@@ -7,18 +7,22 @@ returns until the user's next REGISTER.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from proxy.core.privacy import claimed_caller_uri
 from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import BadMessage, CorruptRecord, ShmError
+from proxy.features.gateways.affinity import sender_username
+from proxy.features.gateways.backend_auth import find_digest_username
 from proxy.features.gateways.gateway_sets import Gateways, find_source_gateway
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import UPSTREAM_REGISTRAR_FIELD
+from proxy.registrar.layout import DIGEST_USERNAME_FIELD, UPSTREAM_REGISTRAR_FIELD
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.uri import Uri, parse_uri
+
+_MAX_USERNAME_BYTES: Final = 128
 
 
 class _Registration(NamedTuple):
@@ -28,19 +32,22 @@ class _Registration(NamedTuple):
 
 def store_registrar(request: ProxyRequest, gateway: Gateway, hash_key: bytes) -> None:
     """Name the gateway that has accepted a REGISTER in our copy of its bindings. A refresh repeats a failed write."""
-    worker, message, value = request.worker, request.message, gateway.name_bytes + b"\n" + hash_key
-    registrar = worker.registrar
+    worker, message, registrar = request.worker, request.message, request.worker.registrar
+    fields = {UPSTREAM_REGISTRAR_FIELD: gateway.name_bytes + b"\n" + hash_key}
+    if (username := find_digest_username(request)) not in (b"", sender_username(message)):
+        fields[DIGEST_USERNAME_FIELD] = username[:_MAX_USERNAME_BYTES]
     with suppress(BadMessage, CorruptRecord, ShmError):
         aor = registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_uri))
         record, cas_token = registrar.location_table.read_with_cas_token(aor)
         bindings = decode_bindings(record) if record else []
         own = [each for each in bindings if each.call_id == message.call_id and each.is_live(worker.wall)]
-        if all(each.optional_fields.get(UPSTREAM_REGISTRAR_FIELD) == value for each in own):
+        if all(fields.items() <= each.optional_fields.items() for each in own):
             return
         newest = max(each.replication_version for each in bindings)
         version = registrar.record_version_clock.next_version(worker.wall_ms, newest)
         for binding in own:
-            binding.optional_fields[UPSTREAM_REGISTRAR_FIELD], binding.replication_version = value, version
+            binding.optional_fields.update(fields)
+            binding.replication_version = version
         commit_bindings(registrar.location_table, aor, cas_token, bindings)
 
 

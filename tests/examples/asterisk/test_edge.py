@@ -179,7 +179,8 @@ def test_every_message_of_a_subscription_reaches_the_pbx_with_record_route(kit):
         ("REGISTER", CREDENTIALS, 401, CHALLENGE, True),
         ("INVITE", CREDENTIALS, 401, CHALLENGE, True),
         ("REGISTER", CREDENTIALS, 403, "", True),
-        ("INVITE", CREDENTIALS, 403, "", False),
+        ("INVITE", CREDENTIALS, 403, "", True),
+        ("SUBSCRIBE", CREDENTIALS, 403, "", True),
         ("REGISTER", CREDENTIALS, 401, CHALLENGE + ", stale=TRUE", False),
         ("REGISTER", CREDENTIALS.replace("asterisk", "other"), 401, CHALLENGE, False),
         ("REGISTER", CREDENTIALS.replace("0123", ""), 401, CHALLENGE, False),
@@ -190,6 +191,29 @@ def test_wrong_password_counts_towards_a_ban(kit, method, credentials, status, c
     kit.world.worker.features[PolicyServices].bans = SimpleNamespace(count_wrong_password=counted.append)
     request = send(kit, "101", method, "102" * (method == "INVITE"), Authorization=credentials)
     kit.answer(request, status, headers={"WWW-Authenticate": challenge} if challenge else {})
+    assert counted == ["203.0.113.101"] * is_counted
+
+
+@pytest.mark.parametrize(
+    ("registered_as", "calls_as", "caller", "headers", "is_counted"),
+    [
+        ("", "101", "", {}, True),
+        ("", "101", "", {"Reason": "Q.850;cause=21"}, False),
+        ("101", "101", "", {}, False),
+        ("101", "101", "sip:anonymous@anonymous.invalid", {}, False),
+        ("101", "102", "", {}, True),
+        ("x7Gq", "x7Gq", "", {}, False),
+        ("x7Gq", "102", "", {}, True),
+    ],
+)
+def test_barred_number_is_no_wrong_password(kit, registered_as, calls_as, caller, headers, is_counted):
+    counted = []
+    kit.world.worker.features[PolicyServices].bans = SimpleNamespace(count_wrong_password=counted.append)
+    if registered_as:
+        register(kit, "101", Authorization=CREDENTIALS.replace("101", registered_as))
+    identity = {"From": f"<{caller}>;tag=1"} if caller else {}
+    request = send(kit, "101", "INVITE", "0900", Authorization=CREDENTIALS.replace("101", calls_as), **identity)
+    kit.answer(request, 403, headers=headers)
     assert counted == ["203.0.113.101"] * is_counted
 
 
