@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import gc
 import re
 import sys
@@ -35,6 +36,7 @@ from converter.settings.required import add_required_settings
 from converter.tables.mappings import SEVERITIES, SEVERITY_MINOR
 from converter.tables.settings import find_setting_conversion_rule
 from proxy.errors import SipherdError
+from workers.settings.script_destinations import describe_unprotected_servers, list_destination_hosts
 
 _RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 
@@ -138,6 +140,12 @@ def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -
     return gaps
 
 
+def _list_fixed_servers(policy: str, settings: SettingsBuilder) -> list[str]:
+    """Return the hosts, other than its own domains, to which a policy sends requests by their address."""
+    domains = settings.get_list_setting("node", "domains")
+    return [host for host in list_destination_hosts(ast.parse(policy)) if host not in domains]
+
+
 def _list_preprocessor_remarks(preprocessor: Preprocessor, script: Path) -> list[str]:
     """Return report notes on how the script was read."""
     remarks = [NOTE_SERVER_GUESSED] * preprocessor.is_server_guessed
@@ -199,6 +207,12 @@ def _convert(script: Path, defines: dict[str, str], interfaces: Mapping[str, lis
         remarks.append(NOTE_ACC_LACKS_DURATION)
     remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
+    if (
+        ".save(" in policy
+        and settings.get_setting("auth", "enabled")
+        and (hosts := _list_fixed_servers(policy, settings))
+    ):
+        remarks.append(f"The script {describe_unprotected_servers(hosts)}.")
     sends_bye = SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT in translator.constants
     sends_bye |= translator.is_modparam_enabled("dialog.send_bye")
     if settings.get_setting("dialog", "enabled") and not sends_bye:

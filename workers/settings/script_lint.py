@@ -34,6 +34,7 @@ from workers.settings.script_analysis import (
 )
 from workers.settings.script_blocking import task_warnings
 from workers.settings.script_caller_id import caller_id_warnings
+from workers.settings.script_destinations import unprotected_server_warnings
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
 from workers.settings.script_types import describe_class_members
@@ -425,6 +426,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         location = f"{analysis.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {risk}"
     yield from caller_id_warnings(script, analysis)
+    yield from unprotected_server_warnings(analysis.sources[0].tree, config)
     needs_queue = set(script.on_event) - {"call_started", "call_ended"}
     if needs_queue and not config.control.history_hours and not config.webhook.url:
         names = ", ".join(sorted(needs_queue))
