@@ -14,6 +14,8 @@ This follows OpenSIPS' residential script step by step and fixes these problems 
 - Numbers dialled without a +, including emergency numbers, were treated as user names and went to
   voicemail. Here all numbers go to the gateway, unless a local phone has registered under that
   name.
+- Any user could subscribe to any mailbox, and send a MESSAGE through the gateway without a CDR. Here
+  both are rejected.
 - Calls to an unregistered user got 420 "Bad Extension" or 404, which reveals which users exist.
   Here both cases get 404, or voicemail.
 - Contacts behind NAT were marked for keepalives with a flag that was never read, and Contact was
@@ -79,19 +81,21 @@ async def route(request: sipherd.Request) -> None:
     request.anchor_media()  # NAT traversal for RTP, if [media] configures a relay
 
     if for_us:
-        await route_to_user(request, user is not None)
-    elif user is not None:
+        await route_to_user(request, user)
+    elif user is None or method != "INVITE":  # the other domain could be the gateway, and only calls have a CDR
+        request.reply(403, "Relay Forbidden")
+    else:
         if request.transferred_by:  # the user chose this server, which must not learn a withheld number
             request.remove_identity()
         request.relay()  # a local user calls another domain
 
 
-async def route_to_user(request: sipherd.Request, from_user: bool) -> None:
+async def route_to_user(request: sipherd.Request, user: sipherd.User | None) -> None:
     """Route to a local user's contacts, or to the PSTN number that a local user dialled."""
     if request.method in ("PUBLISH", "SUBSCRIBE"):
-        route_event_request(request, from_user)
+        route_event_request(request, user)
         return
-    is_same_domain = from_user and request.is_same_domain
+    is_same_domain = user is not None and request.is_same_domain
     if request.method in ("NOTIFY", "REFER"):  # these can reboot a phone or make it call
         if is_same_domain:
             request.relay(request.lookup()[:1])
@@ -110,25 +114,30 @@ async def route_to_user(request: sipherd.Request, from_user: bool) -> None:
     phones = request.lookup()
     if not request.is_emergency and (phones or not is_number(request.uri.user)):
         await ring_phones(request, phones)
-    elif not from_user:
-        request.reply(404)
+    elif user is None or (request.method != "INVITE" and not request.is_emergency):
+        request.reply(404)  # only our users reach the PSTN, and only calls have a CDR
     else:
-        if user := request.transferred_by:  # carriers reject identities they do not serve
+        if request.transferred_by:  # carriers reject identities they do not serve
             request.screen_caller_id()
             request.headers["P-Asserted-Identity"] = f"<sip:{user.name}@{user.domain}>"
         number = EMERGENCY_NUMBER if request.uri.scheme == "urn" else request.uri.user
         request.relay(f"sip:{number}@{GATEWAY}")
 
 
-def route_event_request(request: sipherd.Request, from_user: bool) -> None:
-    """Forward a local user's MWI subscription to voicemail, and accept quality reports.
+def route_event_request(request: sipherd.Request, user: sipherd.User | None) -> None:
+    """Forward a local user's MWI subscription to that user's own mailbox, and accept quality reports.
 
     All other event packages get 489.
     """
-    if from_user and request.headers.get("Event") == "message-summary":
+    if user is None or request.headers.get("Event") != "message-summary":
+        if not request.accept_quality_report():
+            request.reply(489)
+    # Some voicemail servers select the mailbox by To.
+    elif request.is_same_domain and request.uri.user == user.name and request.to_uri.user == user.name:
+        request.change_to(uri=f"sip:{user.name}@{user.domain}")
         request.relay(voicemail_uri(request))
-    elif not request.accept_quality_report():
-        request.reply(489)
+    else:
+        request.reply(403, "Not Yours")
 
 
 async def ring_phones(request: sipherd.Request, phones: list[sipherd.Target]) -> None:

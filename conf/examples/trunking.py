@@ -23,7 +23,7 @@ import sipherd
 TRUNK_GROUP = 1
 GATEWAY_GROUP = 2
 GATEWAYS = ("192.0.2.50:5060", "192.0.2.51:5060", "192.0.2.52:5060")
-EMERGENCY_NUMBER = "112"  # number sent to the gateways for urn:service:sos
+EMERGENCY_NUMBERS = ("112", "911")  # as in [routing] emergency; the first is sent to the gateways for urn:service:sos
 DEFAULT_CALL_LIMIT = 10  # call limit if a trunk's context_info does not start with one
 FAILOVER_STATUSES = {408, 500, 502, 503, 504}
 RESPONSE_TIMEOUT = 6.0  # seconds to wait for a gateway's first response
@@ -42,12 +42,24 @@ async def on_invite(request: sipherd.Request) -> None:
     name = request.source.host
     limit, *numbers = trunk.context_info.split() or [""]
     call_limit = int(limit) if limit.isdecimal() else DEFAULT_CALL_LIMIT
-    if not request.join_profile("trunk", name, limit=call_limit):  # emergency calls ignore the limit
+    if not is_within_limit(request, name, call_limit):
         request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         return
     request.screen_caller_id(numbers[0] if numbers else "", allowed=numbers)
     request.headers["X-Trunk"] = name
     await relay_to_gateways(request)
+
+
+def is_within_limit(request: sipherd.Request, trunk: str, limit: int) -> bool:
+    """Count the call for its trunk. Only a call to an emergency number may exceed the limit."""
+    if not request.join_profile("trunk", trunk, limit=limit):
+        return False
+    # A trusted address can also mark any other call as an emergency, in To or Resource-Priority.
+    number = request.uri.user.partition(";")[0].removeprefix("+")
+    is_only_marked = (
+        request.is_emergency and not str(request.uri).startswith("urn:service:sos") and number not in EMERGENCY_NUMBERS
+    )
+    return not is_only_marked or request.profile_size("trunk", trunk) <= limit
 
 
 @sipherd.on_in_dialog()
@@ -66,7 +78,7 @@ def mark_call_as_ringing(request: sipherd.Request, reply: sipherd.Reply) -> None
 
 async def relay_to_gateways(request: sipherd.Request) -> None:
     """Try the gateways in order until one accepts the call."""
-    number = request.uri.user if request.uri.scheme in ("sip", "sips") else EMERGENCY_NUMBER
+    number = request.uri.user if request.uri.scheme in ("sip", "sips") else EMERGENCY_NUMBERS[0]
     for gateway in GATEWAYS:
         result = await request.relay(f"sip:{number}@{gateway}", response_timeout=RESPONSE_TIMEOUT)
         if result.status not in FAILOVER_STATUSES or "rang" in request.values or request.cancelled:

@@ -33,6 +33,8 @@ async def route(request: sipherd.Request) -> None:
         await request.follow_redirect(await request.relay(phones))  # 3xx call forwarding
     elif request.gateway or not to_number:
         request.reply(404)  # no transit between carriers
+    elif request.method != "INVITE" and not request.is_emergency:
+        request.reply(404)  # only calls have a CDR
     elif not request.is_from_us:
         request.reply(403, "Not from here")
     else:

@@ -16,6 +16,7 @@ import time
 
 import sipherd
 
+REALM = "example.com"  # credentials must not be valid in another tenant's domain
 SECRET = os.environ.get("WEBRTC_SECRET", "").encode()
 USERNAME_PATTERN = re.compile(r"(\d{1,12}):([\w.+-]+)", re.ASCII)
 
@@ -31,7 +32,7 @@ def parse_ephemeral_username(username: str) -> str | None:
 @sipherd.password_source
 async def find_password(server: sipherd.Server, username: str, realm: str) -> str | None:
     """Compute the password that the web application has issued for a username."""
-    if not SECRET or parse_ephemeral_username(username) is None:
+    if not SECRET or realm != REALM or parse_ephemeral_username(username) is None:
         return None
     return base64.b64encode(hmac.digest(SECRET, username.encode(), "sha1")).decode()
 

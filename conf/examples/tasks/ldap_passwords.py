@@ -11,6 +11,7 @@ from ldap3.utils.conv import escape_filter_chars
 
 import sipherd
 
+REALM = "example.com"  # the directory has the users of this domain only
 LDAP_URL = "ldap://127.0.0.1:389"  # use ldaps:// for another host
 BIND_DN = "cn=sipherd,dc=example,dc=com"
 BIND_PASSWORD_FILE = Path(__file__).with_name("ldap.secret")
@@ -35,8 +36,10 @@ def read_password(username: str) -> str | None:
 @sipherd.password_source
 async def find_password(server: sipherd.Server, username: str, realm: str) -> str | None:
     """Look up a password, which the server then caches."""
+    if realm != REALM or not username or not username.isprintable():
+        return None
     try:
-        return await read_password(username) if username and username.isprintable() else None
+        return await read_password(username)
     except sipherd.TaskError as error:
         raise LookupError(error) from None  # LDAP is down: cached passwords stay valid
 
