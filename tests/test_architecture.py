@@ -47,6 +47,7 @@ FEATURES = (
     "path",
     "home_nodes",
     "toll_fraud",
+    "access",
     "dialog_tracking",
     "stored_requests",
     "push",
@@ -363,6 +364,21 @@ def test_call_logic_learns_of_peers_and_leases_only_from_the_dialog_store():
         if name.startswith(("proxy.api.", "proxy.core.", "proxy.dialog.", "proxy.features.")):
             assert name == "proxy.dialog.store" or not raw_inputs.search(path.read_text()), name
             assert not [each for each in imports(path) if each.startswith("proxy.cluster.lease")], name
+
+
+def test_only_the_access_package_compares_tenants():
+    """Everything else asks its table of permissions (rule R39)."""
+    comparison = re.compile(
+        r"\b(are_in_same_tenant|has_per_domain_users)\b|\.domain [!=]= \w+\.domain\b"
+        r"|(?:local_domain_for_host\([^()]*\)|rpartition\(b.@.\)\[2\]) [!=]= "
+    )
+    assert comparison.search('aor.rpartition(b"@")[2] == domain')
+    deciding = ("proxy.api.", "proxy.core.", "proxy.features.", "proxy.subscriptions.")
+    found = {module_name(path) for path in sources() if comparison.search(path.read_text())}
+    assert {name for name in found if name.startswith(deciding) and not name.startswith("proxy.features.access.")} == {
+        "proxy.features.auth.authentication",  # whether the digest URI is the Request-URI
+        "proxy.features.caller_id.screening",  # whether two URIs are spellings of one address
+    }
 
 
 def test_work_on_calls_has_no_pacer_of_its_own():

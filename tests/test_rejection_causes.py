@@ -19,7 +19,7 @@ EXEMPT = {
     "proxy/features/recording/recorder_set.py::route_invite": "the server's own INVITE to a recorder",
     "proxy/features/recording/recorder_requests.py::respond_to_recorder": "in-dialog requests",
     "proxy/features/sql_location/delayed_responses.py::send_responses_for_stored_bindings": "sends only 200",
-    "proxy/features/toll_fraud/refer.py": "has its own history event",
+    "proxy/features/access/refer.py": "has its own history event",
     "proxy/features/uac/leg.py::invite": "the server's own INVITE, whose feature reports the result",
 }
 

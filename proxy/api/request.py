@@ -31,6 +31,7 @@ from proxy.core.runner import StrOrBytes
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.validation import Validity
+from proxy.features.access.actor import is_in_called_tenant
 from proxy.features.auth.address_groups import AddressRow, source_group
 from proxy.features.auth.sender import needs_authentication
 from proxy.features.b2bua.parking import retrieve_parked_call
@@ -81,6 +82,11 @@ class Request(ProxyRequest, Server):
     """A new SIP request, as passed to the routing policy."""
 
     # -- properties and lookups ---------------------------------------------------------------
+
+    @property
+    def is_from_colleague(self) -> bool:
+        """True if the caller is a user of the called domain (the same tenant). Before `authorize`, that is a claim."""
+        return is_in_called_tenant(self)
 
     @property
     def is_anonymous(self) -> bool:

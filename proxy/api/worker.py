@@ -8,6 +8,7 @@ from proxy.api.request import Request
 from proxy.core.context import EventLog, NextHopResolver, WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.features.access.guard import AccessGuard
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.path.edge_proxy import EdgeProxy
 from proxy.features.policy_tools.services import PolicyServices
@@ -51,6 +52,7 @@ def create_worker_context(
     groups = worker.features[AddressGroups] = AddressGroups()
     protected = worker.features[GatewayAndTrustedAddresses] = GatewayAndTrustedAddresses(groups)
     worker.features[TollFraudGuard] = TollFraudGuard(protected)
+    worker.features[AccessGuard] = AccessGuard()
     worker.features[TopologyHiding] = TopologyHiding(worker)
     worker.features[EdgeProxy] = EdgeProxy()
     return worker

@@ -70,7 +70,7 @@ cdef class ForwardingState:
     cdef public bytes extra_route_params, uri_from_3xx_or_refer
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
-    cdef public object topology_hiding_state, leg_route
+    cdef public object topology_hiding_state, leg_route, command
     cdef public bint is_uri_set_by_policy, follows_record, is_sender_unverified
     cdef public bytes our_name_in_responses
     cpdef init_forwarding_state(

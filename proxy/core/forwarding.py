@@ -112,7 +112,8 @@ class ForwardingState:
         # gateway targets tried, with their names
         self.gateways_tried: list[tuple[Target, bytes]] | None = None
         self.is_media_relay_available = True  # False if no media relay accepted the call
-        self.authenticated_caller = b""  # the authenticated caller as user@domain
+        self.authenticated_caller = b""  # the authenticated sender as user@domain, unless it is a REGISTER
+        self.command: Any = None  # what the request makes a phone do, if its branches need a check (access/guard.py)
         # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.extra_route_params = b""
         self.uri_from_3xx_or_refer = b""  # the 3xx Contact or Refer-To that the policy is routing

@@ -9,10 +9,9 @@ from proxy.core.request cimport ServerRequest
 from proxy.core.targets cimport reachable_targets
 from proxy.core.user cimport User
 from proxy.dialog.dialog cimport Dialog
-from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport as_bytes, ensure_str, contains_text, slice_bytes
+from proxy.sip.grammar cimport as_bytes, ensure_str, contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
@@ -25,9 +24,6 @@ cdef class ProxyRequest(ServerRequest):
     @cython.locals(text=bytes, has_no_user=bint)
     cdef bint _is_for_us(self) except -1
     cdef bint _is_emergency(self) except -1
-    @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, domain=bytes, caller=Uri,
-                   end=Py_ssize_t)
-    cdef bint _is_same_tenant_caller(self) except *
     cpdef record_route(self)
     @cython.locals(changes=HeaderChanges)
     cpdef add_header(self, object name, object value, Target target=*)

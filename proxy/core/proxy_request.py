@@ -23,7 +23,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.grammar import contains_text, slice_bytes
+    from proxy.sip.grammar import contains_text
 
 
 class ProxyRequest(ServerRequest):
@@ -110,40 +110,6 @@ class ProxyRequest(ServerRequest):
             if feature.serves_realm(realm):
                 return True
         return identity.serves_domain(realm)
-
-    @property
-    def is_from_colleague(self) -> bool:
-        """True if the caller claims to be a user of the called domain (the same tenant).
-
-        The claim is normally the From URI, and is not authenticated here.
-        """
-        return self._is_same_tenant_caller()
-
-    def _is_same_tenant_caller(self) -> bool:
-        """Return True if the caller claims to be a user of the called domain (the same tenant).
-
-        This implements the property `is_from_colleague`, with a fast path for a From and a
-        Request-URI that have the same host.
-        """
-        domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
-        domain = domains.local_domain_for_host(host)
-        if self.forwarded_by is not None:
-            return domain is not None and domain == self.forwarded_by.domain
-        if domain is None:
-            return False
-        data = self.message.data
-        start = self.message.from_offsets[2]
-        end = self.message.from_offsets[3]
-        is_same_host = slice_bytes(data, end - len(host) - 1, end) == b"@" + host
-        # With another scheme the host is not a local domain, and would not be authenticated.
-        if (
-            is_same_host
-            and slice_bytes(data, start, start + 4) == b"sip:"
-            and self.worker.server_identity.serves_domain(host)
-        ):
-            return True
-        caller = claimed_caller_uri(self.message)
-        return caller is not None and is_same_tenant(self.worker, caller, domain)
 
     @property
     def has_route(self) -> bool:
@@ -251,21 +217,6 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
         if target.socket and not target.methods and target.socket not in worker.server_identity.listener_by_socket:
             names = b", ".join(sorted(worker.server_identity.listener_by_socket)).decode()
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
-
-
-def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bool:
-    """Return True if the URI `user` names a local user of the same tenant as `tenant_domain`.
-
-    With the `use_domain` setting, each local domain is a tenant (one customer). Without it, all
-    local domains form one tenant.
-
-    A URI with a local host but a port that is not this server's does not count, because a sender
-    who uses such a URI is never challenged for credentials.
-    """
-    domains = worker.registrar.rules.domains
-    user_domain = domains.local_domain_for_host(user.host)
-    is_same_domain = user_domain is not None and (not domains.has_per_domain_users or user_domain == tenant_domain)
-    return is_same_domain and worker.server_identity.is_local_user_uri(user)
 
 
 def make_proxy_request(worker: WorkerContext, message: Message, source: Address, listener: int) -> ProxyRequest:

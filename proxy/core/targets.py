@@ -23,6 +23,7 @@ from proxy.core.next_hop.flows import (
 )
 from proxy.core.next_hop.leg_route import LegRoute
 from proxy.core.next_hop.moved_phones import find_moved_party, find_moved_phone
+from proxy.core.privacy import claimed_caller_uri
 from proxy.dialog.legs.nat import is_private_address
 from proxy.dialog.validation import is_same_user_host_and_port
 from proxy.dialog.view import Party
@@ -155,7 +156,7 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
         if target is not None:
             return target
     uri = parse_uri(request_uri)
-    caller = parse_uri(request.from_uri)
+    caller = claimed_caller_uri(request) or parse_uri(request.from_uri)
     if uri.is_sip and uri.user and caller.is_sip and is_private_address(uri.host):
         key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
         registrar, now = worker.registrar, worker.wall

@@ -549,7 +549,7 @@ REJECTIONS_FOR_MEDIA_RELAY_FAILURE: Final = declare_counter("sipherd:refusals_me
 REJECTIONS_FOR_FORBIDDEN_TARGET: Final = declare_counter("sipherd:refusals_forbidden_target")
 """Initial requests that failed because their target led to a protected address."""
 REQUESTS_TO_FORBIDDEN_TARGETS: Final = declare_counter("sipherd:forbidden_targets")
-"""Requests not sent because a Contact, Path, Route or Refer-To led to a protected address."""
+"""Requests not sent because they led to a protected address, or would have controlled another tenant's phone."""
 FORBIDDEN_REFERS: Final = declare_counter("sipherd:forbidden_refers")
 """REFER requests rejected because the sender may not transfer the recipient."""
 

@@ -7,6 +7,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.devices import contact_hostport
 from proxy.registrar.layout import (
     FLAG_BEHIND_NAT,
+    OTHER_PORT_FIELD,
     PUSH_TOKEN_FIELD,
     REGISTERED_FROM_HOSTS_FIELD,
     REGISTERED_SINCE_FIELD,
@@ -14,6 +15,7 @@ from proxy.registrar.layout import (
 from proxy.registrar.push import find_push_binding, set_push_token
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, validate_contact
 from proxy.registrar.second_flow import keep_as_second_flow
+from proxy.registrar.source_hosts import leads_to_other_port
 from proxy.registrar.tombstones import make_bindings_for_wildcard_contact
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
@@ -261,6 +263,10 @@ def _update_binding(binding: Binding, contact: ContactValue, registration: Parse
         binding.optional_fields[REGISTERED_FROM_HOSTS_FIELD] = hosts
     else:
         binding.optional_fields.pop(REGISTERED_FROM_HOSTS_FIELD, None)
+    if not binding.received and leads_to_other_port(binding.contact, binding.path, registration.source):
+        binding.optional_fields[OTHER_PORT_FIELD] = b"1"
+    else:
+        binding.optional_fields.pop(OTHER_PORT_FIELD, None)
     if registration.push_tokens or PUSH_TOKEN_FIELD in binding.optional_fields:
         set_push_token(binding, registration.push_tokens.get(contact.uri, b""))
     if registration.received_address:

@@ -7,10 +7,11 @@ are reached at the source address of their REGISTER, and nothing is recorded for
 
 from __future__ import annotations
 
+from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
-from proxy.sip.headers import parse_via
+from proxy.sip.headers import parse_routes, parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
@@ -42,3 +43,14 @@ def is_next_hop_the_register_sender(contact: bytes, received: bytes, path: bytes
         return True
     uri = parse_uri(contact)
     return (uri.maddr or uri.host) == source.host
+
+
+def leads_to_other_port(contact: bytes, path: bytes, source: Address) -> bool:
+    """Return True if requests for a binding go over UDP to the host that registered it, but to another port.
+
+    Behind a NAT that customers share, that port may be another customer's.
+    """
+    uri = parse_uri(parse_routes([path])[0].uri if path else contact)
+    if (uri.port or SIP_PORT) == source.port and not source.transport:
+        return False
+    return (uri.maddr or uri.host) == source.host and uri.transport in (b"", b"udp")

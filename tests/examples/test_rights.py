@@ -1,10 +1,9 @@
-"""Checks each cell of the permission table in SECURITY.md against the shipped policy."""
+"""Checks the rules of the default policy in SECURITY.md. tests/access covers the table that applies to every policy."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -17,10 +16,6 @@ from workers.testing.policy_kit import PolicyKit
 ROOT = EXAMPLES.parents[1]
 BOB, BOBS_PHONE = "sip:bob@example.com", "192.0.2.2:5060"
 CAROL, CAROLS_PHONE = "sip:carol@example.com", "192.0.2.3:5060"
-PICK_UP = """
-    if request.uri.user.startswith("*8") and await request.pick_up(request.uri.user[2:]):
-        return
-"""
 SENDERS = {
     "Unauthenticated callers": ("sip:eve@example.net", "198.51.100.9:5060", ""),
     "Users of another domain": ("sip:dave@other.example", "198.51.100.8:5060", "secret"),
@@ -32,7 +27,7 @@ SENDERS = {
 def cells() -> Iterator[tuple[str, str, str]]:
     """Yield (action, sender, "yes" or "no") for each cell of the table."""
     text = (ROOT / "SECURITY.md").read_text()
-    table = text.partition("## Who may do what")[2].partition("\n## ")[0]
+    table = text.partition("These are the rules of the default policy:")[2].partition("\n## ")[0]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in re.findall(r"^\|.*", table, re.M)]
     for action, *verdicts in rows[2:]:
         yield from ((action, sender, verdict) for sender, verdict in zip(rows[0][1:], verdicts, strict=True))
@@ -41,14 +36,10 @@ def cells() -> Iterator[tuple[str, str, str]]:
 class Harness:
     """A server with the shipped policy that gets requests from one kind of sender."""
 
-    def __init__(self, directory: Path, sender: str) -> None:
-        text = (EXAMPLES.parent / "routing.py").read_text()
-        before = "    # Do not act as an open relay"
-        assert before in text
-        (directory / "routing.py").write_text(text.replace(before, PICK_UP + before))
+    def __init__(self, sender: str, domains: tuple[str, ...] = ("example.com", "other.example")) -> None:
         self.kit = PolicyKit(
-            directory / "routing.py",
-            domains=["example.com", "other.example"],
+            EXAMPLES.parent / "routing.py",
+            domains=domains,
             users={"alice": "wonderland", "dave": "secret", "carol": "pw"},
             profiles=[],
         )
@@ -113,16 +104,6 @@ def send_refer(harness: Harness) -> bool:
     return bool(harness.reaches_bob("REFER", Refer_To="<sip:0900123@example.com>"))
 
 
-def watch(harness: Harness) -> bool:
-    return harness.request("SUBSCRIBE", BOB, Event="dialog")[-1].message.status == 200
-
-
-def pick_up_call(harness: Harness) -> bool:
-    harness.kit.answer(harness.start_third_party_call(), 180)
-    sent = harness.request("INVITE", "sip:*8bob@example.com")
-    return any(datagram.message.named(b"Replaces") for datagram in sent)
-
-
 def end(harness: Harness) -> bool:
     """Try to end a call knowing its Call-ID and tags, but not the server's signed Route."""
     kit, invite = harness.kit, harness.start_third_party_call()
@@ -151,19 +132,20 @@ ACTIONS: dict[str, Callable[[Harness], bool]] = {
     "Register their own phone": register,
     "Call a user or send a MESSAGE": call,
     "Call external destinations": call_external_number,
-    "Make a phone auto-answer (intercom)": force_auto_answer,
-    "Reboot a phone (NOTIFY)": restart,
-    "Make a phone place a call (REFER)": send_refer,
-    "Monitor a user's calls (BLF)": watch,
-    "Pick up a user's ringing call, if the policy calls `pick_up()`": pick_up_call,
     "End other users' calls": end,
 }
 
 
 @pytest.mark.parametrize(("action", "sender", "verdict"), [cell for cell in cells() if cell[2] != "–"])
-def test_policy_matches_permission_table_cell(tmp_path, action, sender, verdict):
+def test_policy_matches_permission_table_cell(action, sender, verdict):
     assert verdict in ("yes", "no")
-    assert ACTIONS[action](Harness(tmp_path, sender)) == (verdict == "yes")
+    assert ACTIONS[action](Harness(sender)) == (verdict == "yes")
+
+
+@pytest.mark.parametrize("command", [force_auto_answer, restart, send_refer])
+@pytest.mark.parametrize("sender", ["Unauthenticated callers", "Users of the same domain", "Trusted addresses"])
+def test_policy_of_a_single_tenant_denies_commands_of_unauthenticated_callers(command, sender):
+    assert command(Harness(sender, ("example.com",))) == (sender != "Unauthenticated callers")
 
 
 def test_every_action_is_in_the_table():

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.encoding.change_filter import CallChangeFilter
 from proxy.errors import LockTimeout
+from proxy.features.blf.call_index import TenantCallIndex
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.shm.batch_scan import iter_batches
@@ -29,7 +30,6 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.site_calls import SiteCallStates
 from proxy.subscriptions.subscriptions import watched_aor
-from proxy.subscriptions.user_calls import UserCallIndex
 from proxy.versions.hlc import HybridClock
 from workers.notifier.site_publisher import SiteCallPublisher
 from workers.runtime.dialogs import create_subscription_store
@@ -144,7 +144,7 @@ class NotifierProcess:
         if self._process_context.tables.domain_and_address_rows is not None:
             domain_rows = self._process_context.tables.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID)
             domains.load_rows(domain_rows[1] if domain_rows else ())
-        calls = UserCallIndex(self._dialog_table, self._process_context.tables.location, domains)
+        calls = TenantCallIndex(self._dialog_table, self._process_context.tables.location, domains)
         callbacks = (
             self._is_responsible_for_watcher,
             self._ask_worker_to_send_notify,

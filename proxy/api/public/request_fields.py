@@ -29,6 +29,7 @@ from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.targets import target_for_request_uri
+from proxy.features.access.actor import is_in_called_tenant
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.sender import needs_authentication
 from proxy.features.gateways.gateway_sets import find_source_gateway
@@ -204,8 +205,11 @@ class RequestFields(Server):
 
     @property
     def is_same_domain(self) -> bool:
-        """True if the caller claims to be in the called local domain, that is, the same tenant."""
-        return self._request._is_same_tenant_caller()
+        """True if the caller is in the called local domain, that is, the same tenant.
+
+        After `authorize`, this is the domain of the authenticated user, whatever From says. Before, it is a claim.
+        """
+        return is_in_called_tenant(self._request)
 
     @property
     def must_authenticate(self) -> bool:

@@ -48,6 +48,7 @@ from proxy.limits.counters import (
     LOCK_TIMEOUTS,
     NONCES_EVICTED,
 )
+from proxy.registrar.domains import is_ip_address
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION, NonceTable
 from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
@@ -513,11 +514,15 @@ class Authentication(Feature):
     # -- address ownership ----------------------------------------------------------------------
 
     def _is_in_user_realm(self, request: ServerRequest, user: User, uri: Uri) -> bool:
-        """Return True if a URI is in the user's domain, or in a domain with the same realm."""
-        if uri.host == user.realm:
-            return True
-        is_local = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is not None
-        return is_local and self.realm_for_uri(request, uri) == user.realm
+        """Return True if a URI is in the user's domain, or in one that shares its users and its realm.
+
+        With `use_domain`, only a user who is stored under a realm that is no domain of ours exists in several domains.
+        """
+        domains = request.worker.registrar.rules.domains
+        uri_domain, user_domain = domains.local_domain_for_host(uri.host), domains.local_domain_for_host(user.domain)
+        if self.rules.use_domain and user_domain and not is_ip_address(user_domain) and uri_domain != user_domain:
+            return False
+        return uri.host == user.realm or (uri_domain is not None and self.realm_for_uri(request, uri) == user.realm)
 
     def is_uri_of_user(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI has the user's own name and domain (no alias lookup)."""

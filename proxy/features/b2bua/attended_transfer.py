@@ -22,61 +22,20 @@ from proxy.dialog.feature_state.bridge import (
 )
 from proxy.dialog.feature_state.bridged import store_transfer_state
 from proxy.dialog.legs.pending_byes import mark_byes_pending
-from proxy.dialog.legs.route_set import remote_target
-from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.view import Party
+from proxy.dialog.states import EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
-from proxy.features.home_nodes.operations import is_tracked_elsewhere
 from proxy.features.media.bridged_media import has_media_relay, sdp_after_relay
 from proxy.features.media.profiles import profile_of_sdp
 from proxy.features.media.sdp_origin import keep_rewriting_sdp_origin
-from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
 from proxy.features.uac.change import Change, LegState, Result
 from proxy.features.uac.exchange import ignore_result
 from proxy.features.uac.sdp_path import RelayPath
-from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, parse_sdp
 from proxy.sip.sdp_narrowing import with_codec_of
 from proxy.sip.sdp_streams import without_direction
-from proxy.subscriptions.user_calls import normalize_contact
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
-
-
-def find_consultation_call(
-    bridged_calls: BridgedCalls, replaces: bytes, refer: Message
-) -> tuple[CallPartyReference, Dialog] | None:
-    """Find the consultation call that the Replaces in a REFER's Refer-To names.
-
-    Return the transferor's end of that call and its dialog record, or None if the call is unknown
-    or cannot be used for the transfer.
-    """
-    found = find_call_of_transferor(bridged_calls, replaces, remote_target(refer))
-    refer_dialog = bridged_calls.dialog_tracker.match_dialog(refer)
-    # a call cannot be bridged with itself
-    return None if found and refer_dialog is not None and refer_dialog.key == found[0].dialog_key else found
-
-
-def find_replaced_party(bridged_calls: BridgedCalls, replaces: bytes) -> Party | None:
-    """Return the party whose tag is the to-tag of a Replaces value; None if the table has no such call."""
-    identifiers = decrypt_and_parse_replaces_header(bridged_calls.worker.branch_and_route_signer, replaces)
-    return bridged_calls.dialog_tracker.find_party_by_tags(*identifiers)
-
-
-def find_call_of_transferor(
-    bridged_calls: BridgedCalls, replaces: bytes, contact: bytes
-) -> tuple[CallPartyReference, Dialog] | None:
-    """Return the party with this Contact in the local call that a Replaces value names, and the call's record."""
-    party = find_replaced_party(bridged_calls, replaces)
-    if party is None or party.state == DialogState.DELETED or party.dialog.bridge_state or party.dialog.transfer_state:
-        return None
-    if is_tracked_elsewhere(bridged_calls.worker, party.dialog):
-        return None
-    for each in (party, party.other) if party.is_caller else (party.other, party):
-        if normalize_contact(each.contact) == normalize_contact(contact):
-            return each.reference, each.dialog
-    return None
 
 
 def cancel_ringing_consultation_call(

@@ -7,17 +7,15 @@ it there, as if it came from a phone of its own.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.features.b2bua.attended_transfer import (
-    cancel_ringing_consultation_call,
-    find_call_of_transferor,
-    find_replaced_party,
-)
+from proxy.features.b2bua.attended_transfer import cancel_ringing_consultation_call
 from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.b2bua.consultation import find_call_of_transferor, find_replaced_party, may_hand_over
 from proxy.features.b2bua.parking import answer_replacing_call, answer_retrieving_call, find_parked_call
 from proxy.features.b2bua.refer_handler import INVITE_DELAY_AFTER_CANCEL_S
 from proxy.features.home_nodes import operations
@@ -58,7 +56,8 @@ async def join_remote_consultation(invite: ProxyRequest, refer: Message) -> bool
 
 async def _on_join(request: ProxyRequest, user: bytes, replaces: bytes, transferor_contact: bytes) -> None:
     bridged_calls, request.forwarding.authenticated_caller = request.worker.features[BridgeManager], user
-    consultation = find_call_of_transferor(bridged_calls, replaces, transferor_contact)
+    is_transferor = partial(may_hand_over, request.worker, user)
+    consultation = find_call_of_transferor(bridged_calls, replaces, transferor_contact, is_transferor)
     if consultation is None:
         request.failure_cause = causes.NO_SUCH_CALL
         request.reply(481)

@@ -28,7 +28,9 @@ from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.deadlines import confirm_dialog_without_ack
 from proxy.dialog.transitions import extract_sdp_to_store
-from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.access.permissions import Action
+from proxy.features.access.tenants import has_several_tenants
+from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
@@ -44,7 +46,7 @@ from proxy.features.home_nodes.operations import (
 )
 from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.media.bridged_media import has_media_relay
-from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
+from proxy.features.pickup.call_pickup import authorize_pickup, require_permission
 from proxy.sip.uri import parse_uri, uri_with
 
 if TYPE_CHECKING:
@@ -67,10 +69,12 @@ def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: byte
     for item in filter(None, (recall_uri, music)):
         if not is_sip_uri(item):
             raise ValueError(f"{item!r} is not a SIP URI that can be called")
+    aor = _parking_slot_aor(request, slot_name)
+    if _has_senders_choice_of_tenant(request) and not require_permission(request, Action.PARK, aor):
+        return True
     dialog = _create_dialog_or_reject(request)
     if dialog is None:
         return True
-    aor = _parking_slot_aor(request, slot_name)
     if not dialog.join_profile(PARKED_CALLS_PROFILE, aor, 1):
         request.fallback_response_status = _STATUS_BUSY_HERE
         request.rejected_by = REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE
@@ -84,6 +88,17 @@ def park(request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: byte
     else:
         _require_bridge_manager(request).uas_for_call_parking.answer_call(request, dialog, parking_state)
     return True
+
+
+def _has_senders_choice_of_tenant(request: ProxyRequest) -> bool:
+    """Return True if the sender has chosen in which tenant a call is parked, and not the policy or an operator."""
+    worker = request.worker
+    if Authentication not in worker.features or not has_several_tenants(worker.registrar.rules.domains):
+        return False
+    chosen_uri = request.forwarding.uri_from_3xx_or_refer
+    if not chosen_uri and not request.is_transfer_invite:
+        chosen_uri = request.message.request_uri
+    return bool(chosen_uri) and parse_uri(chosen_uri).host == request.uri.host
 
 
 def transfer_caller_when_callee_hangs_up(request: ProxyRequest, uri: bytes) -> None:
@@ -108,11 +123,10 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     """Connect the caller to the call that is parked in the slot `slot_name`. Return False if the
     slot is empty. Unless `allow_anyone` is set, the caller must be a user of the same domain.
     """
-    user = await authenticate(request) if needs_authentication(request) else None
-    if reject_unauthorized_pickup(request, user, allow_anyone):
+    slot, message = _parking_slot_aor(request, slot_name), request.message
+    if not await authorize_pickup(request, slot, allow_anyone):
         return True
     bridged_calls = _require_bridge_manager(request)
-    slot, message = _parking_slot_aor(request, slot_name), request.message
     parked_call = find_parked_call(bridged_calls, slot)
     if parked_call is None:
         return relay_to_counting_site(request, RETRIEVE, PARKED_CALLS_PROFILE, slot)

@@ -38,14 +38,15 @@ from proxy.dialog.feature_state.topology_hiding import (
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import Party
+from proxy.features.access.parties import local_aor, verified_aor
+from proxy.features.access.payers import user_for_aor
+from proxy.features.access.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.b2bua.attended_transfer import (
-    cancel_ringing_consultation_call,
-    find_consultation_call,
-)
+from proxy.features.b2bua.attended_transfer import cancel_ringing_consultation_call
 from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.b2bua.consultation import find_consultation_call
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.initial_offer import guess_target_profiles, prepare_conversion_of_offer
 from proxy.features.b2bua.offer_answer import reusable_sdp_offer
@@ -73,9 +74,6 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
 from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.media.bridged_media import has_media_relay, parse_stored_address
-from proxy.features.toll_fraud.parties import local_aor, verified_aor
-from proxy.features.toll_fraud.payers import user_for_aor
-from proxy.features.toll_fraud.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
 from proxy.features.uac.change import Result
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import Address, parse_address
@@ -248,7 +246,9 @@ async def accept_refer(
     )
     transfer_state.needs_transferee_offer, transfer_state.refer_to_headers = int(renegotiate), header_lines
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
-    consultation = find_consultation_call(bridged_calls, refer_target.replaces, request.message)
+    consultation = await find_consultation_call(request, bridged_calls, refer_target.replaces, user)
+    if request.final_status:
+        return None
     if consultation is None:
         return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
     end, record = consultation

@@ -6,11 +6,11 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState
+from proxy.features.access.parties import find_binding_of
+from proxy.features.access.refer import refer_denial_reason
 from proxy.features.b2bua.refer import parse_refer_to
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.destinations import is_trusted_source
-from proxy.features.toll_fraud.parties import find_binding_of
-from proxy.features.toll_fraud.refer import refer_denial_reason
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 
 

@@ -15,14 +15,14 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.feature_state.bridge import STEP_TRANSFEREE_NOT_YET_CALLED, TransferState
 from proxy.dialog.feature_state.bridged import find_transferee
 from proxy.dialog.view import Party
+from proxy.features.access.parties import local_aor, verified_aor
+from proxy.features.access.payers import user_billed_for_parking_recall, user_for_aor
 from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
 from proxy.features.media.bridged_media import parse_stored_address
-from proxy.features.toll_fraud.parties import local_aor, verified_aor
-from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import address_from_sockaddr, parse_address
 

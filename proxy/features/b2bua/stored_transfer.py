@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.feature_state.bridge import CallPartyReference, TransferRequest, TransferState
+from proxy.features.access.parties import find_binding_of
 from proxy.features.b2bua.states import TransferEvent, next_transfer_step
-from proxy.features.toll_fraud.parties import find_binding_of
 from proxy.features.uac.change import Change, Outcome, Result, StoredStep
 from proxy.features.uac.sdp_path import RelayPath
 from proxy.transaction.timers import TimerOwner

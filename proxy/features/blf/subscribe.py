@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.proxy_request import is_same_tenant
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.feature_state.trunk import Trunk
 from proxy.dialog.legs.nat import caller_nat_address
 from proxy.dialog.legs.route_set import extract_route_set_to_caller, remote_target
 from proxy.errors import LockTimeout, TableFull
+from proxy.features.access.actor import may
+from proxy.features.access.permissions import Action
+from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.sender import authenticate, needs_authentication
@@ -55,10 +57,11 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
         aor = await _resolve_watched_aor(request, aor) or b""
         existing = subscriptions.find_subscription(aor, instance) if aor else None
     if message.to_tag:
-        status = 0 if existing is not None and _matches_subscription(message, existing, wall) else 481
-    elif not allow_anyone and not is_same_tenant(
-        request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or domain
-    ):
+        is_known = existing is not None and _matches_subscription(message, existing, wall)
+        status = 0 if is_known and existing is not None and await _is_admitted(request, aor, existing) else 481
+        if request.final_status or request.dropped:
+            return True
+    elif not allow_anyone and not may(request, Action.MONITOR, aor or domain):
         status = 403
     else:
         status = 0 if aor else 404
@@ -78,6 +81,17 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
     contact = b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, local_hostport)
     request.reply(200, headers=b"Expires: %d\r\n" % seconds + contact)
     return True
+
+
+async def _is_admitted(request: ProxyRequest, aor: bytes, subscription: Binding) -> bool:
+    """Return True if a subscription may be refreshed. One from an earlier version must first prove its tenant."""
+    worker = request.worker
+    if subscription_fields.ADMITTED_FIELD in subscription.optional_fields or Authentication not in worker.features:
+        return True
+    if not has_several_tenants(worker.registrar.rules.domains):
+        return True
+    is_authenticated = needs_authentication(request) and await authenticate(request) is not None
+    return is_authenticated and may(request, Action.MONITOR, aor)
 
 
 def _store_subscription(
@@ -184,6 +198,13 @@ def requested_expires(message: Message) -> int:
     return min(int(expires_text[:10]), _MAX_EXPIRES_S) if expires_text.isdigit() else _MAX_EXPIRES_S
 
 
+def _find_watcher_aor(request: ProxyRequest, existing: Binding | None) -> bytes:
+    """Return the authenticated user of a subscription, or else the one in its From."""
+    stored = None if existing is None else existing.optional_fields.get(subscription_fields.WATCHER_AOR_FIELD)
+    claimed = request.worker.registrar.rules.domains.aor_key_for_uri(parse_uri(request.message.from_uri))
+    return request.forwarding.authenticated_caller or stored or claimed
+
+
 def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int, trunk: Trunk) -> Binding:
     """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
@@ -205,9 +226,8 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
         subscription_fields.LOCAL_TAG_FIELD: message.to_tag or worker.branch_and_route_signer.local_to_tag(message),
         subscription_fields.WATCHED_URI_FIELD: message.to_uri,
         subscription_fields.WATCHER_URI_FIELD: message.from_uri,
-        subscription_fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor_key_for_uri(
-            parse_uri(message.from_uri)
-        ),
+        subscription_fields.ADMITTED_FIELD: b"1",
+        subscription_fields.WATCHER_AOR_FIELD: _find_watcher_aor(request, existing),
     }
     if any(trunk):
         watcher.optional_fields[subscription_fields.TRUNK_FIELD] = trunk.encode()

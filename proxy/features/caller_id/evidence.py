@@ -9,8 +9,8 @@ from proxy.core.context import WorkerContext
 from proxy.core.privacy import is_anonymous_uri
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
+from proxy.features.access.parties import local_aor, verified_aor
 from proxy.features.toll_fraud.destinations import is_trusted_source, parse_ip_address_from_uri
-from proxy.features.toll_fraud.parties import local_aor, verified_aor
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message

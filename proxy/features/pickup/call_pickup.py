@@ -18,17 +18,18 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import CALL_PICKUP_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import is_same_tenant
 from proxy.core.request import ServerRequest
 from proxy.core.targets import make_target_behind_nat
-from proxy.core.user import User
 from proxy.dialog.encoding.header import read_state
 from proxy.dialog.feature_state.topology_hiding import read_hiding_state
 from proxy.dialog.legs.nat import caller_nat_address
 from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
+from proxy.features.access.actor import may
+from proxy.features.access.permissions import Action
 from proxy.features.auth.sender import authenticate, needs_authentication
+from proxy.features.blf.call_index import TenantCallIndex
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.home_nodes.operations import PICK_UP, find_home_of_replica, relay_operation, relay_to_counting_site
@@ -68,11 +69,11 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     worker = request.worker
     if worker.dialog_tracker is None:
         return False
-    pickup_user = await authenticate(request) if needs_authentication(request) else None
-    if reject_unauthorized_pickup(request, pickup_user, allow_anyone):
-        return True
     aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
-    if await pick_up_local_call(request, aor, pickup_user.aor if pickup_user else b""):
+    if not await authorize_pickup(request, aor, allow_anyone):
+        return True
+    pickup_aor = request.forwarded_by.aor if request.forwarded_by else request.forwarding.authenticated_caller
+    if await pick_up_local_call(request, aor, pickup_aor):
         return True
     return relay_to_counting_site(request, PICK_UP, RINGING_PROFILE, aor)
 
@@ -83,7 +84,7 @@ async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: byte
     `pickup_aor` is the authenticated sender of the request, or empty.
     """
     worker, table = request.worker, request.worker.features[CallTracker].dialog_tracker.store.table
-    calls = UserCallIndex(table, worker.registrar.location_table, worker.registrar.rules.domains)
+    calls = TenantCallIndex(table, worker.registrar.location_table, worker.registrar.rules.domains)
     await _scan_early_dialogs(request, calls, table)
     call_role = next(iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None)
     if call_role is None or call_role.callee_leg is None or not call_role.is_ringing:
@@ -130,31 +131,24 @@ def _needs_bridge(request: ProxyRequest, call: DialogView, is_caller_registered:
     return receiver.uses_ice or receiver.protocol != offered.protocol
 
 
-def reject_unauthorized_pickup(request: ProxyRequest, pickup_user: User | None, allow_anyone: bool) -> bool:
-    """Reject a call pickup request whose sender is not authorized, and return True if the pickup must not proceed.
+async def authorize_pickup(request: ProxyRequest, owner: bytes, allow_anyone: bool) -> bool:
+    """Return True if a request may take the call that rings at the AoR `owner`, or is parked in that slot.
 
-    `pickup_user` is the authenticated sender, if any. If authentication was required and has
-    failed, the response has already been sent. A sender from another domain gets 403, unless
-    `allow_anyone` is True.
+    Otherwise the request has been challenged or rejected. A sender from another tenant gets 403, unless `allow_anyone`
+    is True.
     """
-    if request.method == "ACK" or (needs_authentication(request) and pickup_user is None):
-        return True
-    if allow_anyone or _may_pick_up(request, pickup_user):
+    if request.method == "ACK" or (needs_authentication(request) and await authenticate(request) is None):
         return False
+    return allow_anyone or require_permission(request, Action.PICK_UP, owner)
+
+
+def require_permission(request: ProxyRequest, action: Action, owner: bytes) -> bool:
+    """Return True if a request's actor may do an action to `owner`, and otherwise respond 403."""
+    if may(request, action, owner):
+        return True
     request.failure_cause = causes.FORBIDDEN_TARGET
     request.reply(403)
-    return True
-
-
-def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
-    """Return True if the user who picks up a call is in the same domain as the user being called.
-    If `pickup_user` is given, its domain also counts, so pickup works with an anonymous From.
-    """
-    if pickup_user is None or request.is_from_colleague:
-        return request.is_from_colleague
-    domains = request.worker.registrar.rules.domains
-    domain = domains.local_domain_for_host(request.uri.host) or b""
-    return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), domain)
+    return False
 
 
 async def _scan_early_dialogs(request: ProxyRequest, calls: UserCallIndex, table: SharedHashTable) -> None:

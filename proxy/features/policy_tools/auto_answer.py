@@ -10,10 +10,20 @@ import re
 
 from proxy.core.header_changes import HeaderChanges
 from proxy.sip.headers import split_commas
+from proxy.sip.message import Message
 
 _AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
 _ALERT_AND_CALL_INFO_HEADERS = (b"Alert-Info", b"Call-Info")
 _AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
+
+
+def asks_for_auto_answer(request: Message) -> bool:
+    """Return True if a received request has a header that `remove_auto_answer_headers` would change."""
+    if any(map(request.header_indexes_by_name, _AUTO_ANSWER_HEADERS)):
+        return True
+    return any(
+        _AUTO_ANSWER_PATTERN.search(line) for name in _ALERT_AND_CALL_INFO_HEADERS for line in request.named(name)
+    )
 
 
 def remove_auto_answer_headers(header_changes: HeaderChanges) -> int:

@@ -11,6 +11,7 @@ from proxy.core.fork import Fork
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_BY_POLICY
 from proxy.errors import BadMessage
+from proxy.features.access.payers import user_for_aor
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.subscriber import is_suspended
 from proxy.features.caller_id.evidence import account_uri, user_uri
@@ -20,7 +21,6 @@ from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.redirect.diversion import REASON_PATTERN, count_forwards, diversion_value, read_redirect_reason
 from proxy.features.redirect.forward_record import Forward, ForwardRecord
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
-from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.limits import causes
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target

@@ -8,6 +8,7 @@ checked.
     TARGET_FROM_3XX_OR_REFER_FLAG    never allowed: the policy must route these itself
     TARGET_FROM_SIGNED_ROUTE_FLAG    allowed if the dialog's recipient is at a protected address
     TARGET_FROM_UNSIGNED_ROUTE_FLAG  allowed if the sender is trusted or has authenticated
+    TARGET_FROM_MESSAGE_FLAG         allowed unless it leads to a gateway, because a MESSAGE has no CDR
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.protected import (
     GatewayAndTrustedAddresses,
     canonical_host,
@@ -42,6 +44,7 @@ from proxy.limits.counters import REQUESTS_TO_FORBIDDEN_TARGETS
 from proxy.registrar.layout import (
     TARGET_DENIED_AS_TOLL_FRAUD_FLAG,
     TARGET_FROM_3XX_OR_REFER_FLAG,
+    TARGET_FROM_MESSAGE_FLAG,
     TARGET_FROM_REGISTRATION_FLAG,
     TARGET_FROM_SIGNED_ROUTE_FLAG,
     TARGET_FROM_UNSIGNED_ROUTE_FLAG,
@@ -81,6 +84,10 @@ def is_destination_allowed(forwarding_state: ForwardingState, target: Target, ad
         is_known = bool(forwarding_state.authenticated_caller) or is_trusted_source(worker, forwarding_state.source)
         is_allowed = is_known or forwarding_state.message.method not in _CHARGEABLE_METHODS
         origin = "in-dialog target"
+    elif target.uri_source_flags == TARGET_FROM_MESSAGE_FLAG:
+        is_gateway = _is_gateway_host(worker, normalize_host_of_address(address))
+        is_allowed = not is_gateway and not _uri_has_gateway_host_name(worker, target.uri)
+        origin = "MESSAGE target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
     if not is_allowed:
@@ -144,6 +151,18 @@ def mark_target_as_redirected(forwarding_state: ForwardingState, target: Target)
         forwarding_state.uri_from_3xx_or_refer
     ):
         target.uri_source_flags = TARGET_FROM_3XX_OR_REFER_FLAG
+
+
+def mark_target_of_message(forwarding_state: ForwardingState, target: Target) -> None:
+    """Record that a MESSAGE goes to the host that its sender has named, unless that sender is trusted."""
+    worker = forwarding_state.worker
+    if target.uri_source_flags or Authentication not in worker.features:
+        return
+    is_senders_choice = canonical_uri_host(target.uri) == canonical_uri_host(forwarding_state.message.request_uri)
+    if is_senders_choice and (
+        forwarding_state.authenticated_caller or not is_trusted_source(worker, forwarding_state.source)
+    ):
+        target.uri_source_flags = TARGET_FROM_MESSAGE_FLAG
 
 
 # -- bindings --------------------------------------------------------------------------------------

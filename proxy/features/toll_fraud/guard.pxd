@@ -2,7 +2,6 @@ cimport cython
 from proxy.core.hooks cimport Feature
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.forwarding cimport ForwardingState
-from proxy.core.request cimport ServerRequest
 from proxy.features.toll_fraud.destinations cimport (
     is_destination_allowed, build_route_params_for_trusted_parties,
 )
@@ -15,8 +14,6 @@ cdef class TollFraudGuard(Feature):
     cdef GatewayAndTrustedAddresses protected_addresses
     cdef object messages_awaiting_replication
     cpdef object on_in_dialog_request(self, ForwardingState forwarding_state, object policy)
-    @cython.locals(received=ServerRequest)
-    cpdef before_relay(self, object request, list targets)
     cpdef on_relay_without_explicit_target(
         self, ForwardingState forwarding_state, Target target, bint has_own_route
     )

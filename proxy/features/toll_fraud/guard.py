@@ -1,26 +1,22 @@
 """The hooks that apply toll fraud protection to each request that the proxy core forwards.
 
-Most requests are allowed here without further checks. Only a REFER, or a request for a protected
-address that the policy has not chosen, reaches the rules in refer.py and destinations.py.
+Most requests are allowed here without further checks. Only a request for a protected address that the policy has not
+chosen reaches the rules in destinations.py.
 """
 
 from __future__ import annotations
 
-from functools import partial
-
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
-from proxy.core.proxy_request import ProxyRequest
-from proxy.core.request import ServerRequest
 from proxy.dialog.replication.replication_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
     build_route_params_for_trusted_parties,
     is_destination_allowed,
     mark_target_as_redirected,
+    mark_target_of_message,
     sip_status_for_denied_target,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
-from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.toll_fraud.unreplicated import drop_request_of_unreplicated_dialog, must_wait_for_dialog_replication
 from proxy.registrar.layout import TARGET_FROM_UNSIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target
@@ -31,8 +27,7 @@ from proxy.sip.message import Message
 class TollFraudGuard(Feature):
     """The toll fraud check that applies to every forwarded request, whatever the policy is.
 
-    It keeps a URI chosen by a user agent from leading to a gateway or another trusted host, and
-    restricts who may send a REFER.
+    It keeps a URI chosen by a user agent from leading to a gateway or another trusted host.
     """
 
     def __init__(self, protected: GatewayAndTrustedAddresses) -> None:
@@ -40,10 +35,10 @@ class TollFraudGuard(Feature):
         self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
 
     def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
-        """Return the handler to run for an in-dialog request. For a REFER, it identifies the sender
-        before it runs the policy. A re-INVITE or REFER is dropped if its dialog record has not yet
-        been replicated from a peer, so that the record can arrive before the sender retransmits the
-        request.
+        """Return the handler to run for an in-dialog request.
+
+        A re-INVITE or REFER is dropped if its dialog record has not yet been replicated from a peer, so that the record
+        can arrive before the sender retransmits the request.
         """
         is_refer = _is_refer(forwarding_state.message)
         lacks_record = (forwarding_state.is_invite or is_refer) and must_wait_for_dialog_replication(forwarding_state)
@@ -51,13 +46,7 @@ class TollFraudGuard(Feature):
             forwarding_state.message, forwarding_state.worker.now
         ):
             return drop_request_of_unreplicated_dialog
-        return partial(identify_refer_sender, policy) if is_refer else policy
-
-    def before_relay(self, request: ProxyRequest, targets: list[Target] | None) -> None:
-        """Reject a REFER whose sender may not send it to these targets."""
-        received: ServerRequest = request
-        if _is_refer(received.message) and not received.is_from_peer_node:
-            reject_refer_if_unauthorized(request, targets)
+        return policy
 
     def on_relay_without_explicit_target(
         self, forwarding_state: ForwardingState, target: Target, has_own_route: bool
@@ -66,12 +55,14 @@ class TollFraudGuard(Feature):
 
         This hook runs when the policy calls `relay()` without targets. The target is marked if its
         URI came from a 3xx or a REFER. It is also marked for an in-dialog request without a valid
-        Route entry of this server (`has_own_route` is False).
+        Route entry of this server (`has_own_route` is False), and for a MESSAGE.
         """
         if forwarding_state.uri_from_3xx_or_refer:
             mark_target_as_redirected(forwarding_state, target)
         elif not has_own_route and len(forwarding_state.message.to_tag) > 0:
             target.uri_source_flags = TARGET_FROM_UNSIGNED_ROUTE_FLAG
+        elif not has_own_route and forwarding_state.message.method == "MESSAGE":
+            mark_target_of_message(forwarding_state, target)
 
     def check_destination(
         self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool

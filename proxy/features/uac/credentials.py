@@ -34,7 +34,7 @@ def create_digest_client(worker: WorkerContext, party: Party, client: Transactio
     if (gateway := _find_gateway(worker, party, client)) is not None:
         return DigestClient(gateway.username, gateway.password)
     known = worker.features.get(PartyCredentials) or PartyCredentials()
-    found = known.get(find_user_of(worker, party)) or known.get(client.address.host)
+    found = known.get(find_user_of(worker.registrar.rules.domains, party)) or known.get(client.address.host)
     return None if found is None else DigestClient(*found)
 
 
@@ -49,6 +49,6 @@ def report_challenge(worker: WorkerContext, party: Party, client: Transaction, r
         "party rejects our credentials" if is_known else "party demands credentials; see [dialog] credentials",
         method=response.cseq_method,
         party=party.address,
-        user=find_user_of(worker, party),
+        user=find_user_of(worker.registrar.rules.domains, party),
         call_id=party.dialog.call_id,
     )

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any, ClassVar
 
+from proxy.features.blf.call_index import TenantCallIndex
 from proxy.features.blf.notify import NotifySender
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.expire import expiry_cutoffs_without_cluster
@@ -18,7 +19,6 @@ from proxy.sip.message import Message
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
-from proxy.subscriptions.user_calls import UserCallIndex
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
@@ -96,7 +96,7 @@ class Harness:
         worker = self.world.worker
         assert worker.dialog_tracker is not None
         domains = worker.registrar.rules.domains
-        calls = UserCallIndex(self.world.dialog_table, self.world.location, domains)
+        calls = TenantCallIndex(self.world.dialog_table, self.world.location, domains)
         cutoffs = lambda wall: expiry_cutoffs_without_cluster(1, wall)  # noqa: E731
         self.is_active, self.is_worker_running = True, True
         self.notify_sender = NotifySender(worker, worker.dialog_tracker.subscriptions)

@@ -9,9 +9,10 @@ from proxy.dialog.legs.nat import host_of, without_flow
 from proxy.dialog.legs.reachability import put_new_address, put_unreachable_since
 from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.view import Party
+from proxy.features.access.parties import find_user_of_party
 from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state
-from proxy.features.toll_fraud.parties import local_aor
 from proxy.registrar.devices import contact_hostport, device_address
+from proxy.registrar.domains import Domains
 
 _TARGET_REFRESH_METHODS = ("INVITE", "UPDATE")
 
@@ -32,7 +33,8 @@ def check_sender(request: ForwardingState, sender: Party) -> None:
 
 def _is_from_other_party(request: ForwardingState, sender: Party) -> bool:
     worker, user = request.worker, request.authenticated_caller
-    if is_from_known_address(request, sender) or (user and user == find_user_of(worker, sender)):
+    domains = worker.registrar.rules.domains
+    if is_from_known_address(request, sender) or (user and user == find_user_of(domains, sender)):
         return False
     source, host = without_flow(request.source.hostport_with_uri_params), request.source.host
     own, others = _list_addresses(worker, sender), _list_addresses(worker, sender.other)
@@ -45,14 +47,10 @@ def is_from_known_address(request: ForwardingState, phone: Party) -> bool:
     return source == phone.address or without_flow(source) in _list_addresses(request.worker, phone)
 
 
-def find_user_of(worker: WorkerContext, party: Party) -> bytes:
+def find_user_of(domains: Domains, party: Party) -> bytes:
     """Return the user who authenticated as the caller, or whose binding was called; empty if there is none."""
-    if party.is_gateway():
-        return b""
-    if party.is_caller:
-        return party.account
-    if party.answered_at_ms:
-        return party.account or local_aor(worker, party.uri)
+    if party.is_gateway() or party.is_caller or party.answered_at_ms:
+        return find_user_of_party(domains, party)
     setup = load_pending_invite_state(party.dialog)
     for branch in () if setup is None else setup.branches:
         if branch.destination is not None and branch.destination.hostport_with_uri_params == party.address:

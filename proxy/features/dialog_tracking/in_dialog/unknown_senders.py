@@ -13,6 +13,8 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_AS_WRONG_USER
 from proxy.dialog.view import Party
+from proxy.features.access.parties import may_act_as
+from proxy.features.access.payers import user_for_aor
 from proxy.features.auth.authentication import Authentication, authorize
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
@@ -21,11 +23,8 @@ from proxy.features.dialog_tracking.in_dialog.target_refresh import (
     is_from_known_address,
     is_from_new_port,
 )
-from proxy.features.toll_fraud.parties import are_in_same_tenant
-from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.counters import AUTH_USER_MISMATCHES
-from proxy.sip.uri import escape_user, parse_uri
 
 _REDIRECTING_METHODS: Final = ("INVITE", "UPDATE", "REFER")
 
@@ -61,7 +60,7 @@ async def verify_sender(party: Party, is_strict: bool, policy: PolicyHandler, re
 
     If the party has no password, its request passes unless `is_strict` is True.
     """
-    auth, aor = request.worker.features.get(Authentication), find_user_of(request.worker, party)
+    auth, aor = request.worker.features.get(Authentication), find_user_of(request.worker.registrar.rules.domains, party)
     owner = user_for_aor(request.worker, aor)
     if auth is None or not aor or not await _has_password(auth, owner):
         if is_strict:
@@ -74,7 +73,7 @@ async def verify_sender(party: Party, is_strict: bool, policy: PolicyHandler, re
     user = await authorize(request, auth, None if auth.rules.realm else owner.realm, False, False)
     if user is None:
         return
-    if await _may_act_as(request, auth, user, owner):
+    if await may_act_as(request, user, aor):
         request.forwarding.authenticated_caller = aor
         await policy(request)
     else:
@@ -88,15 +87,6 @@ async def _has_password(auth: Authentication, user: User) -> bool:
         if result is not None and result.lookup_status == RESULT_FOUND:
             return True
     return False
-
-
-async def _may_act_as(request: ProxyRequest, auth: Authentication, user: User, owner: User) -> bool:
-    """Return True if an authenticated user is the owner of a leg, or may register under the owner's name."""
-    is_same_domain = user.domain == owner.realm or are_in_same_tenant(request.worker, user.aor, owner.aor)
-    if is_same_domain and user.name == owner.name:
-        return True
-    uri = parse_uri(b"sip:%b@%b" % (escape_user(owner.name), owner.domain))
-    return bool(await auth.user_owns_alias(request, user, uri))
 
 
 def _reject(request: ProxyRequest, user: bytes) -> None:

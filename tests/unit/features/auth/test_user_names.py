@@ -94,9 +94,20 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
     node = AuthWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
     node.database.users = {}
     node.database.rows_of[b"a@mail.example", b"example.com"] = [b"pw", None, None, None]
-    phone, to = (Phone(node, b"a@mail.example@example.com", b"pw"), b"sip:a%40mail.example@example.org")
+    phone, to = (Phone(node, b"a@mail.example@example.com", b"pw"), b"sip:a%40mail.example@example.com")
     (challenge,) = phone.request_challenges(to=to)
     assert phone.send(headers=phone.authorization(challenge), to=to)[-1].status == 200
+
+
+@pytest.mark.parametrize(("realm", "status"), [(b"example.com", 403), (b"office", 200)])
+def test_user_exists_in_all_domains_only_if_its_own_is_no_tenant(tmp_path, realm, status):
+    node = AuthWorld(tmp_path, realm=realm, domains=(b"example.com", b"example.org"), algorithms=(MD5,))
+    node.database.users = {}
+    node.database.rows_of[b"dave", realm] = [b"pw", None, None, None]
+    node.database.rows_of[b"dave", b"example.org"] = [b"other", None, None, None]
+    phone, to = Phone(node, b"dave@" + realm, b"pw"), b"sip:dave@example.org"
+    (challenge,) = phone.request_challenges(to=to)
+    assert phone.send(headers=phone.authorization(challenge), to=to)[-1].status == status
 
 
 def test_one_realm_for_two_domains(tmp_path):
@@ -124,7 +135,7 @@ def test_one_realm_for_two_domains(tmp_path):
         (b"two", b"example.com"): 401,
         (b"two", b"a.example.org"): 200,
         (b"three", b"example.com"): 200,
-        (b"three", b"a.example.org"): 200,  # no other user has this name there
+        (b"three", b"a.example.org"): 403,  # another tenant, although no user has this name there
         (b"guess", b"example.com"): 401,
         (b"guess", b"a.example.org"): 401,
         (b"2", b"example.com"): 401,

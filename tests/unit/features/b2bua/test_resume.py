@@ -9,7 +9,8 @@ from proxy.dialog.feature_state.bridge import STEP_AWAITING_TARGET_OFFER, CallPa
 from proxy.dialog.feature_state.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
-from proxy.features.b2bua.attended_transfer import ask_transfer_target_for_sdp_offer, find_consultation_call
+from proxy.features.b2bua.attended_transfer import ask_transfer_target_for_sdp_offer
+from proxy.features.b2bua.consultation import find_call_of_transferor
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.media.bridged_media import copy_message_with_header_values
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
@@ -17,7 +18,6 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from tests.support.b2bua.answered_call import Call
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
-from tests.support.calls.bench import request
 from tests.support.calls.dialog_views import view_of
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import record_all, with_registrar
@@ -192,9 +192,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
     bridged_calls, (leg,) = call.kit.world.bridged_calls, before.callees
     assert bridged_calls.load_dialog(before.key).update(lambda record: not change(record, record.callees[0]))
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
-    consultation = find_consultation_call(
-        bridged_calls, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
-    )
+    consultation = find_call_of_transferor(bridged_calls, name, b"sip:alice@192.0.2.1:5060", lambda _: True)
     assert (consultation and consultation[0]) == (
         CallPartyReference(before.key, before.did.encode(), leg.tag, True) if expected else None
     )

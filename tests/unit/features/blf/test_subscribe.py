@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.blf.subscribe import is_same_tenant
 from proxy.shm.named_values import encode_pairs
-from proxy.sip.uri import parse_uri
 from proxy.subscriptions import notifier
 from tests.support.calls.flow import Flow
-from tests.support.calls.world import World, address
+from tests.support.calls.world import address
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
 from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.sections import Config
@@ -134,17 +132,6 @@ def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.subscribe("101", "103").status == 200, "the watcher is below the limit again"
     expected = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert logged == {"watched": b"103@example.com", **expected}
-
-
-@pytest.mark.parametrize("use_domain", [True, False])
-def test_which_domains_a_user_may_watch(tmp_path, use_domain):
-    """A user may watch the own domain, or all local domains if `use_domain` is off."""
-    world = World(tmp_path, domains=(b"one.example", b"two.example"), use_domain=use_domain)
-    allowed = [
-        is_same_tenant(world.worker, parse_uri(b"sip:101@" + host), b"one.example")
-        for host in (b"one.example", b"two.example", b"elsewhere.example")
-    ]
-    assert allowed == [True, not use_domain, False]
 
 
 def test_notify_uses_current_connection_of_phone(tmp_path):

@@ -7,9 +7,12 @@ authenticated, and the callee is the owner of the binding that answered.
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.user import User
 from proxy.dialog.encoding.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
+from proxy.features.access.tenants import are_in_same_tenant
 from proxy.features.auth.authentication import Authentication
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.destinations import (
@@ -18,9 +21,10 @@ from proxy.features.toll_fraud.destinations import (
     parse_ip_address_from_uri,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
+from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.headers import parse_name_addr, split_commas
-from proxy.sip.uri import parse_uri
+from proxy.sip.uri import escape_user, parse_uri
 from proxy.subscriptions.user_calls import normalize_contact
 
 
@@ -95,17 +99,34 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     return not binding.uri_source_flags or address is None or not is_gateway_or_trusted_address(worker, address)
 
 
+def find_user_of_party(domains: Domains, party: Party) -> bytes:
+    """Return the user who authenticated as the caller, or whose binding answered; empty if there is none.
+
+    Unlike `verified_aor`, this does not depend on the user's current bindings.
+    """
+    if party.is_gateway():
+        return b""
+    return party.account if party.is_caller else party.account or _aor_in(domains, party.uri)
+
+
+async def may_act_as(request: ProxyRequest, user: User, aor: bytes) -> bool:
+    """Return True if `aor` is that of an authenticated user, or one under which that user may register."""
+    auth: Authentication = request.worker.features[Authentication]
+    owner = auth.user_for_aor(aor)
+    uri = parse_uri(b"sip:%b@%b" % (escape_user(owner.name), owner.domain))
+    if user.name == owner.name and are_in_same_tenant(request.worker.registrar.rules.domains, user.aor, aor):
+        return True
+    return auth.is_uri_of_user(request, user, uri) or bool(await auth.user_owns_alias(request, user, uri))
+
+
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
     """Return the AoR for a URI that has a user part and a local domain; empty bytes for any other URI."""
-    domains = worker.registrar.rules.domains
+    return _aor_in(worker.registrar.rules.domains, uri)
+
+
+def _aor_in(domains: Domains, uri: bytes) -> bytes:
     try:
         parsed = parse_uri(uri)
         return domains.aor_key_for_uri(parsed) if parsed.user and domains.is_local_host(parsed.host) else b""
     except BadMessage:
         return b""
-
-
-def are_in_same_tenant(worker: WorkerContext, aor: bytes, other_aor: bytes) -> bool:
-    """Return True if two AoRs are in the same domain, or if the server is configured to ignore the domain of users."""
-    is_same_domain = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
-    return is_same_domain or not worker.registrar.rules.domains.has_per_domain_users

@@ -2,7 +2,8 @@
 
 A REFER costs its receiver money: a phone places the new call with its owner's credentials, and a
 gateway bills it to the provider. So the sender must be a gateway, a trusted address or a local
-user, and a user may send a REFER only to phones of the same domain.
+user, and a user may send a REFER only to phones of the same tenant. branch_check.py verifies where it
+really goes.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.billing.rejection_sources import REJECTED_FORBIDDEN_REFER
 from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
-from proxy.dialog.view import Party
+from proxy.features.access.actor import find_sender, find_sending_leg, find_user_of_sending_leg
+from proxy.features.access.parties import verified_aor
+from proxy.features.access.permissions import Action, is_permitted
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
-from proxy.features.toll_fraud.parties import are_in_same_tenant, initial_host_of, verified_aor
-from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, normalize_host_of_address
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
@@ -42,25 +44,14 @@ async def identify_refer_sender(policy: Callable[[Any], Coroutine[Any, Any, None
     if not may_refer_without_authentication(forwarding) and not _is_checked_by_peer_node(forwarding):
         dialog = request.dialog
         transfer_state = None if dialog is None else dialog.transfer
-        sender = _find_sender(forwarding)
         # a worker accepted this REFER before it crashed
         if transfer_state is not None and transfer_state.refer_request == request.message.data:
             forwarding.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
-        elif sender is not None and _is_sent_by(forwarding, sender) and (aor := verified_aor(request.worker, sender)):
+        elif aor := find_user_of_sending_leg(forwarding):
             forwarding.authenticated_caller = aor
         elif request.is_from_us and await authenticate(request, must_own_uri=False) is None:
             return
     await policy(request)
-
-
-def _is_sent_by(forwarding_state: ForwardingState, sender: Party) -> bool:
-    """Return True if an in-dialog request really comes from the host of `sender`.
-
-    `sender` is the party of the dialog that the request's From and To tags identify as its sender.
-    """
-    # a callee can copy the caller's tag
-    has_direction = forwarding_state.message.from_tag != forwarding_state.message.to_tag
-    return has_direction and initial_host_of(sender) == normalize_host_of_address(forwarding_state.source)
 
 
 def _is_checked_by_peer_node(forwarding_state: ForwardingState) -> bool:
@@ -83,34 +74,21 @@ def may_refer_without_authentication(forwarding_state: ForwardingState) -> bool:
     )
 
 
-def _find_sender(forwarding_state: ForwardingState) -> Party | None:
-    """Return the sender of an in-dialog request; None if it has no dialog record."""
-    observer = forwarding_state.worker.features.dialog_observer
-    dialog = None if observer is None or not forwarding_state.message.to_tag else observer.find_dialog(forwarding_state)
-    return None if dialog is None or not dialog.has_leg() else dialog.sender()
-
-
 def refer_denial_reason(forwarding_state: ForwardingState, targets: list[Target] | None) -> bytes:
     """Return the reason for rejecting a REFER, or b"" if it may be relayed. `targets` are its
     destinations, or None if it follows its route set.
     """
-    if may_refer_without_authentication(forwarding_state) or _is_checked_by_peer_node(forwarding_state):
+    worker = forwarding_state.worker
+    if Authentication not in worker.features or _is_checked_by_peer_node(forwarding_state):
         return b""
-    if not forwarding_state.authenticated_caller:
-        return REASON_UNKNOWN_SENDER
-    sender = _find_sender(forwarding_state)
-    if sender is None and is_dialog_record_missing(forwarding_state):
+    actor, leg = find_sender(forwarding_state), find_sending_leg(forwarding_state)
+    if not actor.aor:
+        return b"" if actor.is_trusted else REASON_UNKNOWN_SENDER
+    if leg is None and is_dialog_record_missing(forwarding_state):
         return _REASON_UNKNOWN_DIALOG
-    recipients = [target.aor for target in targets or ()] + (
-        [verified_aor(forwarding_state.worker, sender.other)] if sender else []
-    )
-    if all(
-        are_in_same_tenant(forwarding_state.worker, forwarding_state.authenticated_caller, aor)
-        for aor in recipients
-        if aor
-    ):
-        return b""
-    return _REASON_OTHER_DOMAIN
+    owners = [target.aor for target in targets or ()] + ([verified_aor(worker, leg.other)] if leg else [])
+    is_allowed = all(is_permitted(worker.registrar.rules.domains, actor, Action.REFER, aor) for aor in owners if aor)
+    return b"" if is_allowed else _REASON_OTHER_DOMAIN
 
 
 def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:

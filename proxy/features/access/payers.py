@@ -5,8 +5,8 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
+from proxy.features.access.parties import get_live_bindings, local_aor
 from proxy.features.auth.authentication import Authentication
-from proxy.features.toll_fraud.parties import get_live_bindings, local_aor
 
 
 def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
