@@ -336,8 +336,6 @@ class SimulatedNode:
             self._processes[role] = StorageProcess(context)
         else:
             self._processes[role] = self._start_worker(context)
-            if STORAGE not in self.helpers:
-                install_simulated_users(self._processes[role].worker_context)
         self._wake(role, WAKE_UP_S)
 
     def kill_process(self, role: str) -> None:
@@ -405,6 +403,8 @@ class SimulatedNode:
 
         assert context.tables.worker_table.get_supervisor_command(context.index) is WorkerCommand.SERVE
         worker: Any = UdpWorker(context)
+        if STORAGE not in self.helpers:
+            install_simulated_users(worker.worker_context)
         # A simulation must not query the machine's nameserver.
         worker.resolver._resolve_first_existing_host = lambda _, on_result: on_result(NextHopResult((), "no DNS"))
         worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (on_wait, on_sleep)
