@@ -85,6 +85,7 @@ nav:
       - Authentication: authentication.md
       - Multi-tenancy: multi-tenancy.md
       - Provisioning: provisioning.md
+      - Settings per user: user-settings.md
       - SQL databases and Redis: storage.md
       - Webhooks: webhook.md
   - Operations:
