@@ -10,6 +10,7 @@ from sqlalchemy.engine import make_url
 
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import wait_for
+from tests.storage.conftest import only_on
 from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.user_settings import ask
 from workers.storage.database import make_engine
@@ -69,3 +70,20 @@ def test_standby_routes_like_the_active_node(start, urls):
     assert "a" in [each["name"] for each in standby.ctl("domain_dump")["Domains"]]
     execute(urls[1], "DELETE FROM dialplan WHERE repl_exp = '2'", "DELETE FROM customers")
     wait_for(lambda: ask(standby, "0305551") == ask(active, "0305551") == "5 []", 30)
+
+
+@only_on("mariadb")
+def test_pair_is_not_ready_while_a_needed_table_is_missing(start, urls):
+    execute(urls[0], CUSTOMERS)
+    execute(urls[1], "DROP TABLE dialplan")
+    active, standby = start("true")
+    wait_for(
+        lambda: problems(active) == "on node 2, the database lacks the table customers, which the policy queries", 30
+    )
+    wait_for(lambda: "the policy reads the table customers, which is not replicated" in active.log)
+    execute(urls[1], CUSTOMERS)
+    wait_for(lambda: not problems(active), 30)  # an unused dial plan is not missed
+    execute(urls[0], RULE.format("^0.*", "new"))
+    wait_for(lambda: "table dialplan: it is missing: run `sipherd db create`" in problems(active), 30)
+    assert standby.run_command("db", "create", "-c", str(standby.config_path)).returncode == 0
+    wait_for(lambda: not problems(active) and ask(standby, "0") == "new []", 30)

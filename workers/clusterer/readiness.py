@@ -29,7 +29,12 @@ from workers.clusterer.link_faults import LinkDiagnosis
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.health_problems import STATUS_KEY_FOR_COMPARED_ROWS, UNCOMPARED_ROWS_TEXT, list_health_problems
+from workers.runtime.health_problems import (
+    STATUS_KEY_FOR_COMPARED_ROWS,
+    STATUS_KEY_FOR_POLICY_TABLES,
+    UNCOMPARED_ROWS_TEXT,
+    list_health_problems,
+)
 from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
 from workers.settings.certificates import stat_tls_files
 from workers.settings.config_warnings import without_ignored
@@ -180,6 +185,7 @@ class FailoverReadiness:
             yield "no database is reachable"
         problems = dict(list_health_problems(storage, tables.periodic_task_runs))
         yield from problems.values()
+        yield from storage.get(STATUS_KEY_FOR_POLICY_TABLES, ())
         if config.cluster.provisioned and not (storage.get(STATUS_KEY_FOR_COMPARED_ROWS) or "provisioning" in problems):
             yield UNCOMPARED_ROWS_TEXT
 

@@ -15,11 +15,13 @@ from proxy.features.gateways.registration import (
     STATE_WRONG_CREDENTIALS,
 )
 from proxy.features.media.relay_audio import is_suspected_row
+from proxy.limits.counters import INVALID_USER_SETTINGS
 from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import STATUS_KEY_FOR_HOMES
 from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
 from workers.runtime.reload_outcome import ReloadOutcome
+from workers.runtime.user_directory import open_directory_records
 from workers.system.clocks import wall_ms
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 _STREAMS_UPGRADE_S: Final = 30.0  # an upgrade replaces the streams processes after the control process
+_INVALID_SETTINGS_WARNING_S: Final = 3_600.0
 _REMEDY_BY_REGISTRATION_STATE: Final = {
     STATE_REGISTER_TIMEOUT: "it does not respond; check uri and the firewall",
     STATE_WRONG_CREDENTIALS: "it rejects username or password",
@@ -66,6 +69,27 @@ class TrunkRegistrationWatch:
         for name, state in failures.items():
             remedy = _REMEDY_BY_REGISTRATION_STATE.get(state, 'see "registration at gateway failed" in the log')
             yield f"the registration with gateway {name} fails, so its incoming calls are lost: {remedy}"
+
+
+class UserDirectoryWatch:
+    """Notices that calls have met invalid user settings, or that the users do not fit into the directory."""
+
+    def __init__(self, context: ChildProcessContext) -> None:
+        self._context = context
+        self._invalid_count = context.tables.process_table.counter_total(INVALID_USER_SETTINGS)
+        self._warns_until = 0.0
+
+    def find_warnings(self, now: float) -> Iterator[str]:
+        """Yield the warnings at the Unix time `now`."""
+        count = self._context.tables.process_table.counter_total(INVALID_USER_SETTINGS)
+        if count > self._invalid_count:
+            self._warns_until = now + _INVALID_SETTINGS_WARNING_S
+        self._invalid_count = count
+        if now < self._warns_until:
+            yield "in the last hour, invalid user settings were replaced by defaults: run `sipherd user check`"
+        records = open_directory_records(self._context)
+        if records is not None and (state := records.read_state()) is not None and not state.is_complete:
+            yield "the user directory is full, so calls to outside numbers need the database: raise [auth] cache"
 
 
 def media_relay_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:

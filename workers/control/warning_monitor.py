@@ -16,6 +16,7 @@ from proxy.errors import ConfigError
 from proxy.limits import counters
 from workers.control.node_warnings import (
     TrunkRegistrationWatch,
+    UserDirectoryWatch,
     failover_warnings,
     media_relay_warnings,
     outdated_streams_warnings,
@@ -59,6 +60,7 @@ class WarningMonitor:
         self._loaded_files: dict[Path, bytes] = {}
         self._gateways = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
         self._trunks = TrunkRegistrationWatch(context, self._gateways)
+        self._users = UserDirectoryWatch(context)
 
     @property
     def warnings(self) -> list[str]:
@@ -95,9 +97,16 @@ class WarningMonitor:
     def check(self, now: float) -> None:
         """Update all warnings except those about the policy, at the Unix time `now`."""
         trunk_warnings = self._trunks.find_warnings()
+        user_warnings = self._users.find_warnings(now)
         relay_warnings = media_relay_warnings(self._context, self._gateways)
         self._node_warnings = _collect(
-            chain(find_node_warnings(self._context, now), trunk_warnings, relay_warnings, self._changed_file_warnings())
+            chain(
+                find_node_warnings(self._context, now),
+                trunk_warnings,
+                relay_warnings,
+                user_warnings,
+                self._changed_file_warnings(),
+            )
         )
         self._publish(now)
 

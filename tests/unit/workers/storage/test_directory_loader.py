@@ -10,7 +10,9 @@ from contextlib import closing
 import pytest
 
 from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD
+from proxy.limits.counters import INVALID_USER_SETTINGS
 from tests.support.storage.sqlite_database import empty_database
+from workers.control.node_warnings import UserDirectoryWatch
 from workers.runtime.user_directory import open_directory_records, publish_directory_demand
 from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -150,3 +152,16 @@ def test_directory_is_not_trusted_after_the_policy_stopped_using_it(node):
     publish_directory_demand(node.context, True)
     node.run(1)
     assert node.get("alice") == "new"
+
+
+def test_status_warns_of_invalid_settings_for_an_hour_and_of_a_full_directory(node):
+    watch = UserDirectoryWatch(node.context)
+    node.run()
+    assert [*watch.find_warnings(0)] == []
+    node.context.tables.process_table.counters(0).add(INVALID_USER_SETTINGS, 1)
+    for now in (10, 3_609):
+        assert "sipherd user check" in next(watch.find_warnings(now))
+    node.execute("INSERT INTO subscriber (username) VALUES " + ", ".join(["(?)"] * 250), *range(250))
+    node.run(2)
+    (warning,) = watch.find_warnings(3_610)
+    assert "raise [auth] cache" in warning
