@@ -91,7 +91,7 @@ def test_each_way_of_changing_is_in_effect_at_once_and_ends_with_the_user(site):
 @pytest.mark.parametrize(
     ("assignments", "stored"),
     [
-        (["pin=1234", "channels=5", "do_not_disturb=yes"], {"pin": "1234", "channels": 5, "do_not_disturb": True}),
+        (["pin=1234", "channels=5.0", "do_not_disturb=yes"], {"pin": "1234", "channels": 5, "do_not_disturb": True}),
         (["pin=0123", 'barred=["a,b"]', "hours=8,18"], {"pin": "0123", "barred": ["a,b"], "hours": [8, 18]}),
         (['pin=""', "barred=a, b"], {"pin": "", "barred": ["a", "b"]}),
         (
@@ -116,6 +116,7 @@ def test_invalid_value_is_rejected_with_its_name_and_changes_nothing(site):
     site.start()
     for assignment, message in {
         "channels=0": "channels: Input should be greater than 0",
+        "channels=1.000": "channels: the point may separate thousands",
         "pin=12a": "pin: String should match",
         "chanels=1": "chanels: is not a known setting; the policy has do_not_disturb, channels",
         "chanels=": "chanels: is not a known setting",

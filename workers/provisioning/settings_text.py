@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -9,12 +10,12 @@ from typing import Any, Final
 import orjson
 
 from proxy.errors import SipherdError
-from proxy.features.auth.user_settings import InvalidSettings, SettingsSchema, SettingValues
+from proxy.features.auth.user_settings import InvalidSettings, SettingProblem, SettingsSchema, SettingValues
 from workers.settings.policy_script import load_policy
 from workers.settings.sections import Config
 
 NO_SETTINGS_TEXT: Final = "the policy declares no settings: decorate a pydantic model with @sipherd.user_settings"
-_MAX_PARSED_CHARS: Final = 65_536
+_ROUND_THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}\.000")
 
 
 def load_settings_schema(config: Config) -> SettingsSchema | None:
@@ -37,7 +38,10 @@ def format_setting(value: Any) -> str:
 
 def parse_setting(schema: SettingsSchema, name: str, text: str) -> Any:
     """Return the value that a text stands for, or None if it is empty. Raise InvalidSettings if none is valid."""
-    return _first_valid(schema, name, [*_readings(text)]) if text.strip() else None
+    value = _first_valid(schema, name, [*_readings(text)]) if text.strip() else None
+    if isinstance(value, int) and _ROUND_THOUSANDS.fullmatch(text.strip()):
+        raise InvalidSettings([SettingProblem((name,), "the point may separate thousands: write only digits")])
+    return value
 
 
 def parse_assignments(schema: SettingsSchema, stored: str, assignments: Sequence[str]) -> SettingValues:
@@ -65,7 +69,7 @@ def _readings(text: str) -> Iterator[Any]:
     """Yield what a text may mean: JSON, a string, or a list whose items are separated by commas."""
     text = text.strip()
     with suppress(orjson.JSONDecodeError):
-        value = orjson.loads(text[:_MAX_PARSED_CHARS])
+        value = orjson.loads(text)
         yield value
         if isinstance(value, list | dict | str):
             return

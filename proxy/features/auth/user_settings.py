@@ -136,7 +136,8 @@ class SettingsSchema:
             if problems := [problem for problem in error.problems if problem.path[:1] == (name,)]:
                 raise InvalidSettings(problems) from None
             return value
-        return parsed if isinstance(value, str) and type(parsed) is bool else value  # "TRUE" from a spreadsheet
+        is_respelled = (type(value), type(parsed)) in ((str, bool), (float, int))  # "TRUE" or 12.0 from a spreadsheet
+        return parsed if is_respelled else value
 
     def read_default(self, name: str) -> Any:
         """Return the default of a setting as a JSON value."""
