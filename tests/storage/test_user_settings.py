@@ -168,7 +168,7 @@ def test_database_of_an_older_version_works_and_gets_the_column_by_an_upgrade(si
     before = rows("SELECT * FROM subscriber")
     site.start()
     assert (ask(site.node, "alice"), ask(site.node, "*5")) == (ALICE + " {}", "503")
-    assert "no column settings: run `sipherd db upgrade`" in site.node.log
+    wait_for(lambda: "no column settings: run `sipherd db upgrade`" in site.node.log)
     with pytest.raises(SipherdError, match="no column settings: run `sipherd db upgrade`"):
         site.run("user", "set", ALICE, "channels=3")
     site.run("db", "upgrade")

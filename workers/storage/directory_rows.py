@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import BigInteger, Connection, Select, bindparam, select, update
+from sqlalchemy import BigInteger, Connection, Select, String, bindparam, select, update
 
 from proxy.errors import SipherdError
 from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD
@@ -62,16 +63,24 @@ def read_page(databases: DatabaseSet, kind: bytes, after_id: int) -> list[Direct
 def read_named_rows(databases: DatabaseSet, kind: bytes, names: Sequence[str]) -> list[DirectoryRow]:
     """Return the users or aliases with these names, in any domain. Case matters, even if the database ignores it."""
     try:
-        rows = _fetch(databases, kind, _ALL_ROWS[kind].where(_NAME_COLUMNS[kind].in_(names)))
+        values = {f"name{number}": name for number, name in enumerate(names)}
+        rows = _fetch(databases, kind, _select_by_name(kind, len(names)), **values)
     except UnsupportedCharacters:  # no row can have such a name
         return [row for name in names if len(names) > 1 for row in read_named_rows(databases, kind, [name])]
     wanted = set(names)
     return [row for row in rows if row.name in wanted]
 
 
+@lru_cache(32)
+def _select_by_name(kind: bytes, name_count: int) -> Select[Any]:
+    names = [bindparam(f"name{number}", type_=String()) for number in range(name_count)]
+    return _ALL_ROWS[kind].where(_NAME_COLUMNS[kind].in_(names))
+
+
 def _fetch(databases: DatabaseSet, kind: bytes, query: Select[Any], **values: Any) -> list[DirectoryRow]:
     try:
-        rows = databases.fetch_rows(query, **values)
+        # Unlike `fetch_rows`, this does not wait for SQLite's write lock, which an import may hold for long.
+        columns, rows = databases.fetch_driver_rows(query, **values)
     except SqlSchemaMismatch:
         if kind == USER_RECORD:
             raise
@@ -81,11 +90,11 @@ def _fetch(databases: DatabaseSet, kind: bytes, query: Select[Any], **values: An
             DirectoryRow(row_id, column_text(alias), _domain(host), f"{column_text(name)}@{_domain(domain)}")
             for row_id, alias, host, name, domain in rows
         ]
-    return list(_parse_users(rows))
+    return list(_parse_users(columns, rows))
 
 
-def _parse_users(rows: Sequence[Any]) -> Iterator[DirectoryRow]:
-    positions = {name: index for index, name in enumerate(rows[0]._fields)} if rows else {}
+def _parse_users(columns: Sequence[str], rows: Sequence[Any]) -> Iterator[DirectoryRow]:
+    positions = {name: index for index, name in enumerate(columns)}
     for row in rows:
         settings = settings_text(row[positions["settings"]]) if "settings" in positions else ""
         name, domain = column_text(row[positions["username"]]), _domain(row[positions["domain"]])

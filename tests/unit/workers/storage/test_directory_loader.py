@@ -118,12 +118,23 @@ def test_outage_keeps_the_records_for_a_week_and_loses_no_change(node, monkeypat
     node.run()
     node.execute("UPDATE subscriber SET settings = 'new'")
     with monkeypatch.context() as outage:
-        outage.setattr(node.databases, "fetch_rows", fail)
+        outage.setattr(node.databases, "fetch_driver_rows", fail)
         node.loader.mark_changed([("alice", "a")])
         node.run(FULL_READ_S)
     assert (node.get("alice", age_s=600_000), node.get("bob", age_s=600_000)) == ("old", None)
     assert node.get("alice", age_s=604_801) == "unknown"
     node.loader.apply_changes()
+    assert node.get("alice") == "new"
+
+
+def test_long_import_does_not_block_the_loader(node):
+    node.write(USER_RECORD, "alice", "a", "old")
+    node.run()
+    node.execute("UPDATE subscriber SET settings = 'new'")
+    with closing(sqlite3.connect(node.databases.databases[0].url.database)) as importer:
+        importer.execute("BEGIN IMMEDIATE")
+        node.loader.mark_changed([("alice", "a")])
+        node.run(2)
     assert node.get("alice") == "new"
 
 
