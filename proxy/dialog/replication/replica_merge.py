@@ -98,6 +98,7 @@ from proxy.dialog.encoding.layout import (
 from proxy.dialog.encoding.optional_fields import (
     BRIDGE_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    FORWARDS_FIELD,
     MEDIA_MOVE_FIELD,
     ROUTED_TWICE_FIELD,
     TRANSFER_COUNT_FIELD,
@@ -124,6 +125,7 @@ from proxy.dialog.replication.split_merge import (
     compare_different_answers,
     is_late_answer,
     with_cseqs_of_bridge,
+    with_missed_forward,
     with_moved_media,
     with_observed_end,
 )
@@ -663,6 +665,10 @@ class DialogCodec(RecordCodec):
         """
         winner, loser = (remote, local) if _is_peer_record_newer(remote, local) else (local, remote)
         winner = _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(winner, loser), loser)
+        if get_u64(winner, ANSWERED_MS_OFFSET) and not cdr_write_status(winner) and not is_dialog_tombstone(loser):
+            forwards = read_optional_field_value(loser, FORWARDS_FIELD)
+            if forwards and _is_same_call(winner, loser):
+                winner = with_missed_forward(winner, loser)
         return _mark_second_media_session(winner, loser)
 
     def copy_without_expired_entries(

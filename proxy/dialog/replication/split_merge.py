@@ -1,6 +1,7 @@
 """Merges the outcomes of an answered call whose messages two disconnected nodes have shared (rule R24).
 
-`replica_merge.py` calls these functions only for such records and for bridged calls, so they are not compiled.
+`replica_merge.py` calls these functions only for such records and for bridged or forwarded calls, so they are not
+compiled.
 """
 
 from __future__ import annotations
@@ -13,6 +14,10 @@ from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional
 from proxy.dialog.encoding.header import leg_offset_at
 from proxy.dialog.encoding.optional_fields import (
     BRIDGE_FIELD,
+    CALLED_NUMBER_FIELD,
+    FORWARDED_BY_FIELD,
+    FORWARDS_FIELD,
+    GATEWAYS_TRIED_FIELD,
     MEDIA_NODE_FIELD,
     ROUTED_TWICE_FIELD,
     MergeRule,
@@ -23,6 +28,7 @@ from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.named_values import decode_pairs
 
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
 CSEQ_FIELD_OFFSETS_BY_DIRECTION: Final = (
@@ -160,3 +166,20 @@ def _with_bye(record: bytes, leg: int, bye_ms: int, reason: int) -> bytes:
     put_u16(draft, leg + layout.LEG_END_REASON_OFFSET, reason)
     draft[leg + layout.LEG_FLAGS_OFFSET] |= layout.LEG_FLAG_BYE_SEEN
     return bytes(draft)
+
+
+def with_missed_forward(winner: bytes, loser: bytes) -> bytes:
+    """Return the answered record `winner` with the payer of a forward that only the node of `loser` knows.
+
+    That node has forwarded the call to a gateway, and the other one has received the gateway's 2xx.
+    """
+    known, forwards = (decode_pairs(read_optional_field_value(each, FORWARDS_FIELD)) for each in (winner, loser))
+    answered_by, called = (read_optional_field_value(each, GATEWAYS_TRIED_FIELD).split() for each in (winner, loser))
+    if len(forwards) <= len(known) or not answered_by or answered_by[-1] not in called:
+        return winner
+    names = [FORWARDS_FIELD, FORWARDED_BY_FIELD]
+    if answered_by[-1] == called[-1] and not read_optional_field_value(winner, CALLED_NUMBER_FIELD):
+        names.append(CALLED_NUMBER_FIELD)
+    for name in names:
+        winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
+    return winner
