@@ -73,6 +73,11 @@ class Dialog:
         return self._dialog.answered_ms / 1_000 or None
 
     @property
+    def timeout(self) -> int:
+        """The call's maximum duration in seconds, counted from the answer."""
+        return self._dialog.lifetime_s
+
+    @property
     def profiles(self) -> list[tuple[str, str]]:
         """The name and value of each dialog profile (a named group of calls, used for limits) in
         which this call is counted.

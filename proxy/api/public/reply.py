@@ -265,6 +265,12 @@ class RelayResult:
         return any(branch.has_provisional_response for branch in branches)
 
     @property
+    def had_ringing(self) -> bool:
+        """True if a callee has rung (a status of 180 to 189) in a relay that failed."""
+        branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]
+        return any(branch.ringing_since for branch in branches)
+
+    @property
     def gateway(self) -> Gateway | None:
         """The gateway that accepted the request in `relay_to`; None if none did."""
         gateway = getattr(self._internal_result, "gateway", None)

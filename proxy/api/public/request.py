@@ -9,6 +9,7 @@ from typing import Any, Literal
 import cython
 
 from proxy.api.branch_hook import BranchHook
+from proxy.api.public.accounts import with_settings
 from proxy.api.public.gateway_choice import has_gateway_with_capacity, select_gateways
 from proxy.api.public.headers import NewHeaders, format_header_lines
 from proxy.api.public.operations import (
@@ -36,7 +37,6 @@ from proxy.api.public.values import (
     to_internal_target,
     to_public_selected_gateway,
     to_public_target,
-    to_public_user,
     validate_and_encode_next_hop,
 )
 from proxy.core.policy_acks import relay_ack
@@ -131,7 +131,7 @@ class Request(RequestEditor):
         if password is not None or algorithms is not None or _is_ack(self._request):
             encoded_password = None if password is None else encode_text(password)
             awaitable = authenticate(self._request, encoded_realm, www, check_user, encoded_password, algorithms)
-            return MappedAwaitable(MissingAwaitDetector("authorize", awaitable), to_public_user)
+            return MissingAwaitDetector("authorize", with_settings(self._request, awaitable))
         return make_authorization(self._request, encoded_realm, www, check_user, True)
 
     def challenge(
@@ -505,7 +505,7 @@ class Request(RequestEditor):
 
         The request gets a Diversion header and enters its handler again, as a call that this user places. There,
         `authorize` and `transferred_by` return the user, so that the user's barring and limits apply. If the
-        forwarded call fails, the request gets its Request-URI, headers, payer and dialog profiles back.
+        forwarded call fails, the request gets its Request-URI, headers, payer, maximum duration and profiles back.
 
         Args:
             number: The number or user name, as `by` would dial it.

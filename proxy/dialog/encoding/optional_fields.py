@@ -41,7 +41,8 @@ def list_fields_merged(rule: MergeRule) -> tuple[bytes, ...]:
 CALLER_ACCOUNT_FIELD: Final = _declare(b"account")  # the caller's user@domain, if From does not show it
 FORWARDED_BY_FIELD: Final = _declare(b"forwarded_by")  # user@domain of the user who forwarded the call
 FORWARDS_FIELD: Final = _declare(b"forwards")  # an entry per forward, with JSON as in the CDR
-PROFILES_BEFORE_FORWARD_FIELD: Final = _declare(b"forward_profiles")  # an entry per forward (forward_record.py)
+# an entry per forward: the maximum duration in 4 bytes, and then the profiles
+STATE_BEFORE_FORWARD_FIELD: Final = _declare(b"before_forward")
 TRANSFERRED_BY_FIELD: Final = _declare(b"transferred_by")  # user@domain of the transferor
 GATEWAYS_TRIED_FIELD: Final = _declare(b"gateways", MergeRule.WITH_2XX)  # the names of the gateways that were tried
 # the number as sent, unless the callee is a registered phone

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote_to_bytes
 
 from proxy.core.branch import Branch
 from proxy.core.fork import Fork
@@ -27,7 +28,7 @@ from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
+from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -93,7 +94,7 @@ async def _forward(request: ProxyRequest, forward: Forward, max_forwards: int) -
         track_call(request)  # so that the payer is stored before the first branch is sent
     record = ForwardRecord(request, forward, len(visited))
     outcome: RelayFuture | GatewayResult
-    if len(visited) > _MAX_ATTEMPTS_PER_CALL:
+    if len(visited) > _MAX_ATTEMPTS_PER_CALL or record.is_new_in_replay():
         outcome = _outcome_without_forwarding(480)
     elif status := await _find_refusal(request, forward, visited, max_forwards):
         record.refuse(status)
@@ -116,7 +117,7 @@ async def _find_refusal(request: ProxyRequest, forward: Forward, visited: list[b
     matcher = worker.emergency_call_matcher
     if matcher.has_emergency_request_uri(request.message):  # an emergency centre may pass its calls on
         return 0
-    number = _VISUAL_SEPARATOR_PATTERN.sub(b"", unescape_user(matcher.dialled_number(forward.target)))
+    number = _VISUAL_SEPARATOR_PATTERN.sub(b"", unquote_to_bytes(matcher.dialled_number(forward.target)))
     if matcher.is_emergency_number(number):
         return 403
     if await _is_user_suspended(request, forward.user):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from proxy.api.public.accounts import SettingsReader
 from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.directory import UserDirectory
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher
 from proxy.features.gateways.failover import Gateways
@@ -46,8 +48,8 @@ VIRTUAL_IP = b"192.0.2.100"
 class Node(PolicyKit):
     """A simulated proxy whose worker can be replaced, and whose virtual IP can move."""
 
-    def __init__(self, directory: Path) -> None:
-        (directory / "routing.py").write_text(POLICY)
+    def __init__(self, directory: Path, policy: str = POLICY) -> None:
+        (directory / "routing.py").write_text(policy)
         voicemail = {"members": {"box": {"uri": f"sip:{VOICEMAIL}"}}}
         super().__init__(
             directory / "routing.py",
@@ -69,6 +71,9 @@ class Node(PolicyKit):
         self.world.start_worker()
         for kind in (Gateways, Authentication):
             self.world.worker.features[kind] = old[kind]
+        for kind in (UserDirectory, SettingsReader):
+            if kind in old:
+                self.world.worker.features[kind] = old[kind]
         core = self.world.core
         self.takeover = CallSetupFailover(core, pid)
         self.takeover.dialog_store.rules = DialogTrackingSettings(default_sharing_tag=b"vip", replicated=True)

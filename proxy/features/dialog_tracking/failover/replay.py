@@ -231,6 +231,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         protected = fork.worker.features[GatewayAndTrustedAddresses]
         branch.is_gateway = leads_to_gateway(protected, fork.forwarding, branch.target, branch.destination)
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
+        if stored_branch.has_rung:  # the policy may route by that
+            branch.ringing_since = fork.worker.now
         if stored_branch.failure_status and not stored_branch.needs_cancel:
             _restore_branch_failure(fork, branch, stored_branch)
             return
@@ -267,7 +269,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
             client = layer.send_request(via_branch, "INVITE", invite, address, listener, branch, now, call)
         else:
             branch.state = PROCEEDING
-            branch.has_provisional_response, branch.ringing_since = True, now if is_ringing else 0.0
+            branch.has_provisional_response = True
+            branch.ringing_since = now if is_ringing else branch.ringing_since
             client = layer.restore_invite_transaction(parse(invite), address, listener, branch, call)
             if may_send:
                 layer.outbox.append((invite, address, listener, client))

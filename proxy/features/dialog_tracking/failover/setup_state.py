@@ -80,7 +80,9 @@ class StoredBranch:
         self.target: Target = _target_from_stored_strings(texts[2:7], get_u32(block, 14))
         self.gateway = texts[7]  # empty if the target is not a gateway
         self.failure_response = texts[8]
-        self.needs_cancel = block.startswith(b"\1", _ENCODED_BRANCH_FIXED_PART_BYTES + _encoded_size(texts))
+        flags_offset = _ENCODED_BRANCH_FIXED_PART_BYTES + _encoded_size(texts)
+        self.needs_cancel = block.startswith(b"\1", flags_offset)
+        self.has_rung = block.startswith(b"\1", flags_offset + 1)  # stored only once the branch has failed
 
 
 class CallSetupState:
@@ -319,7 +321,11 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     # branches.
     fits = offset + len(branch.failure_response) < _MAX_SETUP_STATE_BYTES // 2
     offset = _put_string(buffer, offset, branch.failure_response if fits else EMPTY_BYTES)
-    if _needs_cancel(branch):
+    if branch.failure_status and branch.ringing_since:
+        buffer[offset] = _needs_cancel(branch)
+        buffer[offset + 1] = 1
+        offset += 2
+    elif _needs_cancel(branch):
         buffer[offset] = 1
         offset += 1
     put_u16(buffer, start, offset - start)
