@@ -52,6 +52,7 @@ nav:
       - See a failover in one minute: demo.md
       - Your first call: first-call.md
       - A provider with two nodes: provider.md
+      - Subscriber features: service.md
       - Everyday tasks: everyday-tasks.md
       - Installation: install.md
       - Docker, Podman and Kubernetes: containers.md

@@ -33,9 +33,9 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.machine.shaken_pki import CertificateRepository, issue_ca_certificate, issue_signer_certificate
+from loadtests.nodes.tutorial import insert_before_routing
 from loadtests.reliability.ledger.__main__ import inject_fault, run_calls
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
-from loadtests.reliability.ledger.setup import replace_patterns
 from loadtests.reliability.ledger.traffic import PHONES_IP
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import MEGABYTE, ResourceSample, take_sample
@@ -57,7 +57,7 @@ _HANDLER_LINES: Final = """\
     number = await ported_number(number)
     if request.gateway:
         await request.verify_caller()
-    request.attest("A" if user else "C")
+    request.attest("A" if caller else "C")
     document = minidom.parseString("<call>" + "<leg/>" * 50 + "</call>")
     json.dumps({"number": number}, indent=2)
     try:
@@ -100,7 +100,7 @@ class _ExtendedPair(ActiveStandbyPair):
                 config.write(f'[stir]\nkey = "shaken.key"\ncertificate_url = "{url}"\n')
                 config.write(f'authorities = "ca.pem"\nrepositories = ["{PHONES_IP}"]\n')
             policy = node.directory / "routing.py"
-            text = replace_patterns(policy.read_text(), (r"(?=    if number.startswith\(OURS\):)", _HANDLER_LINES))
+            text = insert_before_routing(policy.read_text(), _HANDLER_LINES)
             policy.write_text(text + _DEFINITIONS)
 
     def close(self) -> None:

@@ -6,7 +6,6 @@ import argparse
 import json
 import os
 import random
-import re
 import sqlite3
 import subprocess
 import sys
@@ -14,10 +13,10 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+from loadtests.nodes.tutorial import add_anchoring, tutorial_policy
 from loadtests.nodes.warm_start import PreloadedServer
 from workers.storage.setup import create_tables
 
-GUIDE = Path(__file__).parents[2] / "docs" / "provider.md"
 MAX_CPU_S_PER_CDR = 120 / 100_000
 SETTINGS = """
 node = { domains = ["example.com"], runtime_dir = "var" }
@@ -38,8 +37,7 @@ voicemail.members.box.uri = "sip:127.0.7.3:PORT"
 
 def write_set_up(directory: Path, users: list[str]) -> None:
     """Write the users, the tutorial's policy, and a new policy that routes +4915 otherwise."""
-    policy = re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())[0]
-    policy = re.sub(r"create_dialog.*", r"\g<0>\n        request.anchor_media()", policy)
+    policy = add_anchoring(tutorial_policy())
     (directory / "routing.py").write_text(policy)
     (directory / "new.py").write_text(policy.replace('"+4915", ', ""))
     create_tables(f"sqlite:///{directory}/users.db")

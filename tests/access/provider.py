@@ -41,6 +41,7 @@ algorithms = ["MD5"]
 realm = "{realm}"
 [dialog]
 lamps_show_callers = true
+[tables.spent]
 [tables.calls_today]
 """
 _TLS_SETTINGS = 'tls = ["{host}:5061"]\n[tls]\ncertificate = "server.crt"\nkey = "server.key"'

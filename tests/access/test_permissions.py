@@ -16,17 +16,16 @@ from proxy.features.blf import call_index, subscribe
 from proxy.features.pickup import call_pickup
 from tests.access.attempts import ATTEMPTS, COMMANDS, HONEST_IDENTITIES, IDENTITIES, Sender
 from tests.access.provider import BOB, LAYOUTS, OURS, Provider
-from tests.support.features.toll_fraud_agents import CARRIER, LANDLINE, ROOT, tutorial_policy
+from tests.support.features.toll_fraud_agents import CARRIER, LANDLINE, ROOT
 from tests.support.sizes import IS_FULL_SIZE, sized
 
 OPEN_POLICY = Path(__file__).with_name("open_policy.py").read_text()
 SHIPPED_POLICIES = {path.stem: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
-SHIPPED_POLICIES["tutorial"] = tutorial_policy()
 RELEASED_POLICIES = {
     f"released {path.stem}": path.read_text() for path in sorted(ROOT.glob("tests/released/policies/*.py"))
 }
 POLICIES = SHIPPED_POLICIES | RELEASED_POLICIES
-WITH_INTERCOM = ["routing", "tutorial", "residential", "two_carriers", "spending_caps", "mobile", "office"]
+WITH_INTERCOM = ["routing", "provider", "residential", "two_carriers", "spending_caps", "mobile", "office"]
 
 
 def read_table() -> dict[Action, set[Role]]:
@@ -96,7 +95,7 @@ def test_server_denies_commands_without_dialog_tracking(tmp_path, layout):
             *((policy, "udp") for policy in POLICIES),
             *(
                 (policy, layout)
-                for policy in ("routing", "tutorial")
+                for policy in ("routing", "provider")
                 for layout in ("tls", "two sites", "shared realm")
             ),
         ],

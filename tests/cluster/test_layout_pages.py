@@ -18,6 +18,7 @@ import pytest
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.namespaces import NamespaceNetwork, NamespacesNotPermitted
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
+from loadtests.nodes.tutorial import tutorial_policy
 from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.tutorial_pair import TutorialNode
 from workers.settings.file import load_config
@@ -192,7 +193,7 @@ def test_tutorials_pair_grows_by_a_second_one(create_machines):
     machines = create_machines([f"192.0.2.{host}" for host in range(10, 14)])
     first, second, third, fourth = machines.nodes
     first.config_path.write_text(read_toml("provider.md") + SMALL)
-    (first.directory / "routing.py").write_text(re.search(r"(?s)```python\n(.*?)```", read_page("provider.md"))[1])
+    (first.directory / "routing.py").write_text(tutorial_policy())
     generate_certificate(first.directory)
     for suffix in ("crt", "key"):
         (first.directory / f"server.{suffix}").replace(first.directory / f"tls.{suffix}")

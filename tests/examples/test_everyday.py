@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
 from tests.support.calls.transcript import EXAMPLES
 from tests.support.streams.pki import certificate
 from workers.policy_kit import PolicyKit
@@ -15,10 +16,9 @@ from workers.testing.fake_worker import Sent
 
 DOCS = EXAMPLES.parents[1] / "docs"
 BLOCK = re.compile(r"^```(?:python|toml)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-PROVIDER = BLOCK.findall((DOCS / "provider.md").read_text())
 MANUAL = [each for each in BLOCK.findall((DOCS / "policy.md").read_text()) if "on_request" in each]
 SCRIPTS = [EXAMPLES.parent / "routing.py", *sorted(EXAMPLES.glob("*.py"))]
-POLICIES = [PROVIDER[1], *MANUAL, *(path.read_text() for path in SCRIPTS)]
+POLICIES = [tutorial_policy(), *MANUAL, *(path.read_text() for path in SCRIPTS)]
 NAMES = ["provider", *(f"manual-{n}" for n in range(len(MANUAL))), *(p.stem for p in SCRIPTS)]
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
 GATEWAY_SET_NAME = re.compile(r'relay_to\([^)]*?"(\w+)"(?: if .* else "(\w+)")?')
@@ -32,11 +32,11 @@ METHODS = ("SUBSCRIBE", "MESSAGE", "OPTIONS", "NOTIFY", "PUBLISH", "REFER", "INF
 
 @pytest.fixture
 def provider_kit(tmp_path):
-    """The two files exactly as printed in docs/provider.md."""
-    for name, text in zip(("sipherd.toml", "routing.py"), PROVIDER, strict=False):
-        (tmp_path / name).write_text(text)
+    """The two files of docs/provider.md."""
+    (tmp_path / "sipherd.toml").write_text(tutorial_config())
+    (tmp_path / "routing.py").write_text(tutorial_policy())
     certificate(tmp_path, "sip.example.com", stem="tls")
-    return PolicyKit(settings=tmp_path / "sipherd.toml", users={"+4930555100": "secret", "+4930555900": "secret"})
+    return PolicyKit(settings=tmp_path / "sipherd.toml", users={f"+4930555{n}": "secret" for n in (100, 200, 900)})
 
 
 def send_as_alice(kit: PolicyKit, method: str, uri: str, **more: object) -> list[Sent]:
@@ -84,7 +84,7 @@ SITUATIONS: dict[str, Callable[[PolicyKit], list[Sent]]] = {
 def test_common_situation_causes_no_500(tmp_path, policy, situation):
     script = tmp_path / "routing.py"
     script.write_text(policy)
-    users = {"+4930555100": "secret"}
+    users = {"+4930555100": "secret", "+4930555200": "secret"}
     routes = {"": ["north", "south"]}
     sets = {name: CARRIERS for names in GATEWAY_SET_NAME.findall(policy) for name in names if name}
     sets.setdefault("carriers", CARRIERS)  # used by the routes
@@ -123,6 +123,7 @@ def test_provider_guide_example_routes_calls(provider_kit, situation, expected):
 
 @pytest.mark.parametrize(("caller", "limit"), [(ALICE, 2), ("sip:+4930555900@example.com", 30)])
 def test_provider_guide_gives_a_pbx_its_own_call_limit(provider_kit, caller, limit):
+    provider_kit.users.settings["+4930555900"] = {"call_limit": 30}
     sent = [provider_kit.request("INVITE", EXTERNAL_URI, caller=caller, password="secret") for _ in range(limit + 1)]
     assert all(each[-1].message.is_request for each in sent[:-1])
     assert str(sent[-1][-1]).endswith("486 Too many calls")

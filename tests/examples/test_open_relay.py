@@ -95,7 +95,7 @@ def warned_lines(script: Path) -> list[int]:
 
 
 def test_policies_of_the_manual_and_of_conf_are_found():
-    assert {"routing.py", "residential.py", "policy.md-1", "provider.md-1"} <= POLICIES.keys()
+    assert {"routing.py", "residential.py", "policy.md-1", "provider.py"} <= POLICIES.keys()
 
 
 @pytest.mark.parametrize("name", POLICIES)

@@ -12,6 +12,7 @@ import pytest
 
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.cdr_file import read_cdr_file
+from loadtests.nodes.tutorial import lift_barring
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 from tests.support.servers.process_harness import START_TIMEOUT_S, wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
@@ -75,11 +76,12 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     for name, old, new in (
         ("sipherd.toml", f'{machine.directory}/var/lib/sipherd/cdr.jsonl"', cdrs),
         ("sipherd.toml", "calls = 30", "enabled = false"),  # the test does not simulate "north"
-        ("routing.py", "request.park(number)", "request.park(number, timeout=1)"),
+        ("routing.py", "request.park(dialled)", "request.park(dialled, timeout=1)"),
     ):
         file = machine.cwd / name
         assert old in file.read_text()
         file.write_text(file.read_text().replace(old, new))
+    (machine.cwd / "routing.py").write_text(lift_barring((machine.cwd / "routing.py").read_text()))
     create_tables(url := f"sqlite:///{machine.directory}/var/lib/sipherd/sipherd.db")
     for user in (ALICE, BOB, DAVE):
         add_user(url, user, "example.com", "example.com", PASSWORD)

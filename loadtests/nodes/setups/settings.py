@@ -7,28 +7,22 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PASSWORD
+from loadtests.nodes.tutorial import basic_provider_policy, insert_before_routing
 
 SETUPS_DIR: Final = Path(__file__).parent
-_TUTORIAL: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
 SUBSCRIBER_NUMBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
 # Rows of the `address` table: the load generator's address, and others that never call.
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
 
 
-def tutorial_file(language: str) -> str:
-    """Return the provider tutorial's configuration ("toml") or policy ("python")."""
-    text: str = re.findall(rf"^```{language}\n(.*?)^```", _TUTORIAL.read_text(), re.M | re.S)[0]
-    return text
-
-
 def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool = False) -> str:
-    """Return the example provider policy, with `extra_python_line` executed before each call is routed.
+    """Return the basic provider policy, with `extra_python_line` executed before each call is routed.
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
-    policy = tutorial_file("python")
+    policy = basic_provider_policy()
     if extra_python_line:
-        policy = replace_once(policy, r"^    if number.startswith\(OURS\)", rf"    {extra_python_line}\n\g<0>")
+        policy = insert_before_routing(policy, extra_python_line)
     if uses_lcr:
         policy = replace_once(policy, r'relay_to\("mobile" .*', "relay_to(request.routes())")
     return policy

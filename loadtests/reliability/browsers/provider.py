@@ -8,16 +8,14 @@ from typing import Any
 
 from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import wait_until
+from loadtests.nodes.tutorial import add_anchoring, insert_route, replace_patterns, tutorial_config, tutorial_policy
 from loadtests.reliability.browsers.office import SERVER, TIMEOUT_S, Office
-from loadtests.reliability.ledger.setup import read_code_blocks, replace_patterns
 
 _MEDIA_SECTION = '[media]\nrtpengine = ["127.0.0.1:2223"]\nmusic = "/var/lib/rtpengine/waiting.wav"\n'
-_ANCHORING_AND_PICKUP = """\
-    request.anchor_media()
-    if user and number.startswith("*8"):
-        if not await request.pick_up(number.removeprefix("*8")):
-            request.reply(404)
-    elif number.startswith(OURS):"""
+_PICKUP = """
+if not await request.pick_up(dialled.removeprefix("*8")):
+    request.reply(404)
+"""
 _PING_INTERVAL_S = 4  # short, so that most calls are pinged
 _BILLING_TOLERANCE_S = 1.0
 _CDR_WAIT_S = 4 * TIMEOUT_S
@@ -28,15 +26,13 @@ class Provider(Office):
 
     def read_setup(self) -> tuple[str, str]:
         config = replace_patterns(
-            read_code_blocks("toml")[0],
+            tutorial_config(),
             (r"\[listen\]\n", rf'\g<0>wss = ["{SERVER}:443"]\n'),
             (r"\[dialog\]\n", rf"\g<0>options_ping_interval = {_PING_INTERVAL_S}\n"),
             ("north = .*\n", ""),
             ("routing.py", "office.py"),
         )
-        policy = replace_patterns(
-            read_code_blocks("python")[0], (r" +if number.startswith\(OURS\):", _ANCHORING_AND_PICKUP)
-        )
+        policy = insert_route(add_anchoring(tutorial_policy()), 'caller and dialled.startswith("*8")', _PICKUP)
         return config + _MEDIA_SECTION, policy
 
     def start_gateways(self) -> None:

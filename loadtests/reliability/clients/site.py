@@ -17,6 +17,7 @@ from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceN
 from loadtests.machine.processes import kill_tree
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import PROJECT_ROOT, Kamailio, Sipherd
+from loadtests.nodes.tutorial import add_anchoring, tutorial_config, tutorial_policy
 from loadtests.reliability.clients.drivers.protocol import EVENT_PREFIX, Account
 from loadtests.reliability.clients.tone import ToneStreams
 from loadtests.reliability.ledger import setup
@@ -74,9 +75,9 @@ class Site:
         """Follow the tutorial up to "Start". Only the state directory is elsewhere."""
         server = Sipherd(self.directory, port=5060)
         server.host = SERVER
-        config = setup.read_code_blocks("toml")[0].replace("/var/lib/sipherd", str(server.runtime_dir))
+        config = tutorial_config().replace("/var/lib/sipherd", str(server.runtime_dir))
         server.config_path.write_text(f'{config}\n[media]\nrtpengine = ["127.0.0.1:{_RELAY_PORT}"]\n')
-        (self.directory / "routing.py").write_text(setup.add_anchoring(setup.read_code_blocks("python")[0]))
+        (self.directory / "routing.py").write_text(add_anchoring(tutorial_policy()))
         command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=sip.example.com"
         subprocess.run(command.split(), cwd=self.directory, capture_output=True, check=True)
         create_tables(url := f"sqlite:///{server.runtime_dir}/sipherd.db")

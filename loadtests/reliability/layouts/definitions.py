@@ -10,16 +10,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from loadtests.nodes.tutorial import insert_route, read_code_blocks, replace_patterns
 from loadtests.reliability.ledger import setup
 
 Settings = dict[str, Any]
 NAT_PING_INTERVAL_S: Final = 10
 PICKUP_PREFIX: Final = "*8"
-_PICKUP_LINES: Final = f"""\
-    elif number.startswith("{PICKUP_PREFIX}"):
-        if not await request.pick_up(number[2:]):
-            request.reply(404)
-"""
+_PICKUP_LINES: Final = "if not await request.pick_up(dialled[2:]):\n    request.reply(404)"
 LIFETIME_HEADER: Final = "X-Lifetime"  # the call's maximum duration in seconds
 PINGS_HEADER: Final = "X-Pings"  # only such calls are pinged if the interval is not the default
 NO_PINGS_HEADER: Final = "X-No-Pings"
@@ -84,7 +81,7 @@ class Layout:
 
     def build_settings(self, node: int, directory: Path, database_url: str) -> Settings:
         """Return the provider tutorial's settings with those of the layout's page, adapted to a node."""
-        service, page = (tomllib.loads(setup.read_code_blocks("toml", name)[0]) for name in ("provider.md", self.page))
+        service, page = (tomllib.loads(read_code_blocks("toml", name)[0]) for name in ("provider.md", self.page))
         del service["tls"], service["listen"]
         own = {
             "node": {"id": node, "secret": service["node"]["secret"], "runtime_dir": str(directory / "var")},
@@ -167,10 +164,9 @@ def build_policy(layout: Layout) -> str:
         '"Pp"' if layout.ping_interval_s == Layout.ping_interval_s else f'"Pp" * ("{PINGS_HEADER}" in request.headers)'
     )
     flags = f'{flags} * ("{NO_PINGS_HEADER}" not in request.headers)'
-    return setup.replace_patterns(
-        setup.build_policy(),
+    return replace_patterns(
+        insert_route(setup.build_policy(), f'dialled.startswith("{PICKUP_PREFIX}")', _PICKUP_LINES),
         ("PARKING = .*", "PARKING = {str(slot) for slot in range(70_000, 80_000)}"),
-        ("    elif number in PARKING", _PICKUP_LINES + r"\g<0>"),
         ("    elif request.gateway", _SLOW_POLICY_LINES + r"\g<0>"),
         (r'create_dialog\("Pp"', f'create_dialog({flags}, timeout=int(request.headers.get("{LIFETIME_HEADER}") or 0)'),
     )

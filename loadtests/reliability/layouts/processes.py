@@ -20,6 +20,7 @@ from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, NamespaceN
 from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
+from loadtests.nodes.tutorial import add_anchoring
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.layouts.definitions import Layout, build_policy, format_toml, merge_settings
 from loadtests.reliability.layouts.deployment import PHONE_IPS, START_TIMEOUT_S, Deployment, Failure, Sleep, T, expect
@@ -119,7 +120,7 @@ class ProcessDeployment(Deployment):
         if "cluster" in settings:
             settings["cluster"]["peer_keys"] = {x: peer.public_key for x, peer in self.nodes.items() if x != number}
         node.config_path.write_text(format_toml(settings) + build_control_section_toml(_API_PORT))
-        (node.directory / "routing.py").write_text(setup.add_anchoring(build_policy(self.layout)))
+        (node.directory / "routing.py").write_text(add_anchoring(build_policy(self.layout)))
         if number == 1 or not self.layout.has_shared_database:
             create_tables(database_url)
             setup.add_users(database_url, self._user_count)

@@ -14,7 +14,7 @@ from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.ledger.audio import Period, Reception, find_silences, subtract
 from loadtests.reliability.ledger.cdr_audit import PING_INTERVAL_S, Cdr, Course, find_cdr_violations
 from loadtests.reliability.ledger.habits import Habit
-from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
+from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, Call, SimulatedTraffic
 from loadtests.reliability.ledger.violations import Excuse, Kind, Violation, apply_excuses
 from proxy.dialog.billing.duplicate_cdrs import select_best_cdrs
 
@@ -137,7 +137,7 @@ def _find_call_violations(call: Call) -> Iterator[tuple[Kind, str]]:
     yield from _find_open_legs(call)
     if call.problems or (call.call_before_transfer is not None and call.call_before_transfer.problems):
         return
-    kind, answered = CALL_SCENARIOS[call.scenario_name], call.answered_legs
+    kind, answered = ALL_SCENARIOS[call.scenario_name], call.answered_legs
     expected = 200 if kind.roles_allowed_to_answer else kind.callee_response_status or kind.unanswered_status
     if call.caller is not None and call.caller.invite_final_status != expected:
         yield Kind.FAILED, f"the caller got {call.caller.invite_final_status} instead of {expected}"

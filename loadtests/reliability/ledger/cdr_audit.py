@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Leg
-from loadtests.reliability.ledger.traffic import Call
+from loadtests.reliability.ledger.traffic import CARRIERS, Call
 from loadtests.reliability.ledger.violations import Kind, Violation
 
 Cdr = Mapping[str, Any]
@@ -59,8 +59,12 @@ def _select_late_answers(call: Call, cdrs: Sequence[Cdr]) -> list[Cdr]:
 
 
 def _find_errors(call: Call, cdr: Cdr, course: Course) -> Iterator[str]:
-    if call.billed_user and call.callees and cdr["billed_to"] != f"{call.billed_user}@{DOMAIN}":
-        yield f"the payer is {call.billed_user}"
+    is_answered = cdr["code"] == 200 and bool(call.answered_legs)
+    payer = call.find_payer(_find_billed_callee(call, cdr).agent.role if is_answered else "")
+    # An unanswered call may have ended while it was forwarded.
+    is_open = not is_answered and cdr["billed_to"] == f"{call.find_payer(CARRIERS[0])}@{DOMAIN}"
+    if payer and call.callees and cdr["billed_to"] != f"{payer}@{DOMAIN}" and not is_open:
+        yield f"the payer is {payer}"
     if cdr["code"] != 200:
         yield from _find_errors_of_failure(call, cdr)
     elif not call.answered_legs:
@@ -98,8 +102,8 @@ def _find_routing_errors(call: Call, callee: Leg, cdr: Cdr) -> Iterator[str]:
     role = callee.agent.role
     if _last_gateway(cdr) != ("" if role == "phone" else role):
         yield f"{role} answered"
-    elif role != "phone" and cdr["number"] != call.dialled_number:
-        yield f"the number is {call.dialled_number}"
+    elif role != "phone" and cdr["number"] != (number := call.dialled_number if role == "box" else call.carrier_number):
+        yield f"the number is {number}"
 
 
 def _had_two_way_audio(call: Call, callee: Leg) -> bool:

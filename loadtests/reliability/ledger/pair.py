@@ -16,6 +16,7 @@ from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
 from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_until
+from loadtests.nodes.tutorial import basic_provider_policy
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from workers.clusterer.keys import generate_key_pair
@@ -50,10 +51,9 @@ class HighAvailabilityNode(Sipherd):
     def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
         text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
-        policy = setup.build_policy()
+        policy = setup.build_policy("" if self.source_root == PROJECT_ROOT else basic_provider_policy(), self.has_relay)
         if self.has_relay:
             text += f"[media]\nrtpengine = {json.dumps(sorted({self.relay.address, peer.relay.address}))}\n"
-            policy = setup.add_anchoring(policy)
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n")
         (self.directory / "routing.py").write_text(policy)
         if self.source_root == PROJECT_ROOT:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Final
 
-from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.nodes.tutorial import (
+    add_anchoring,
+    insert_before_routing,
+    read_code_blocks,
+    replace_patterns,
+    tutorial_policy,
+)
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from loadtests.reliability.ledger.traffic import (
     GATEWAY_IP_BY_ROLE,
@@ -21,36 +26,13 @@ from workers.storage.subscribers import build_password_update, write_users
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
 _IN_DIALOG_PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
 CDR_FILE: Final = "cdr.jsonl"
-_LINE_AFTER_TOPOLOGY_HIDING: Final = "    if number.startswith(OURS):\n"
-_TOPOLOGY_HIDING_LINES: Final = (
-    f'    if "{HIDE_TOPOLOGY_HEADER}" in request.headers:\n        request.hide_topology()\n'
-)
+_TOPOLOGY_HIDING_LINES: Final = f'if "{HIDE_TOPOLOGY_HEADER}" in request.headers:\n    request.hide_topology()'
 
 
-def read_code_blocks(language: str, page: str = "provider.md") -> list[str]:
-    """Return the code blocks of a page of the manual."""
-    return re.findall(rf"(?s)```{language}\n(.*?)```", (PROJECT_ROOT / "docs" / page).read_text())
-
-
-def replace_patterns(text: str, *changes: tuple[str, str]) -> str:
-    """Apply regular expressions with their replacements, each of which must match."""
-    for pattern, replacement in changes:
-        text, count = re.subn(pattern, replacement, text)
-        assert count, f"docs/provider.md no longer has {pattern!r}"
-    return text
-
-
-def build_policy() -> str:
-    """Return the policy of docs/provider.md, extended to hide the topology of calls that request it with a header."""
-    return replace_patterns(
-        read_code_blocks("python")[0],
-        (re.escape(_LINE_AFTER_TOPOLOGY_HIDING), _TOPOLOGY_HIDING_LINES + _LINE_AFTER_TOPOLOGY_HIDING),
-    )
-
-
-def add_anchoring(policy: str) -> str:
-    """Return the tutorial's policy after its section on media anchoring."""
-    return replace_patterns(policy, (r"( +)request.create_dialog.*\n", r"\g<0>\1request.anchor_media()\n"))
+def build_policy(policy: str = "", is_anchored: bool = False) -> str:
+    """Return the tutorial's policy, or `policy`, extended to hide the topology of calls that request it by a header."""
+    policy = insert_before_routing(policy or tutorial_policy(), _TOPOLOGY_HIDING_LINES)
+    return add_anchoring(policy) if is_anchored else policy
 
 
 def adapt_to_habits(config: str, policy: str) -> tuple[str, str]:

@@ -40,6 +40,7 @@ class CallScenario(NamedTuple):
     roles_allowed_to_answer: tuple[str, ...]  # the roles that may answer; empty if the call fails
     is_from_carrier: bool = False  # the caller is a carrier
     unanswered_status: int = 487  # what the caller gets if the callee lets it ring
+    forwarding_phone_status: int | None = None  # how a phone responds, if it differs from the carrier
 
 
 CARRIERS: Final = ("north", "south")
@@ -61,6 +62,34 @@ CALL_SCENARIOS: Final = {
     "transfer to carrier": CallScenario(0, LANDLINE_PREFIX, 200, CARRIERS),
     "rung out": CallScenario(0, SUBSCRIBER_PREFIX, _NO_FINAL_RESPONSE, (), unanswered_status=408),  # without voicemail
 }
+# The users with these prefixes forward their calls, each to a number of its own: the setting, and the target's prefix.
+_FORWARDING_BY_PREFIX: Final = {
+    f"{SUBSCRIBER_PREFIX}9": ("forward_always", MOBILE_PREFIX),
+    f"{SUBSCRIBER_PREFIX}8": ("forward_busy", LANDLINE_PREFIX),
+    f"{SUBSCRIBER_PREFIX}7": ("forward_no_answer", MOBILE_PREFIX),
+    f"{SUBSCRIBER_PREFIX}6": ("forward_always", "+4990077"),
+}
+FORWARDING_PREFIXES: Final = tuple(_FORWARDING_BY_PREFIX)
+_ALWAYS, _BUSY, _NO_ANSWER, _BARRED = FORWARDING_PREFIXES
+FORWARDING_SCENARIOS: Final = {
+    "forwarded": CallScenario(2, _ALWAYS, 200, ("south",), is_from_carrier=True),
+    "forwarded when busy": CallScenario(2, _BUSY, 200, CARRIERS, forwarding_phone_status=486),
+    "forwarded after ringing": CallScenario(
+        2, _NO_ANSWER, 200, ("south",), is_from_carrier=True, forwarding_phone_status=_NO_FINAL_RESPONSE
+    ),
+    "forward fails": CallScenario(1, _ALWAYS, 486, ("box",)),
+    "forward barred": CallScenario(1, _BARRED, 200, ("box",)),
+}
+ALL_SCENARIOS: Final = CALL_SCENARIOS | FORWARDING_SCENARIOS
+
+
+def settings_of_user(number: str) -> dict[str, object]:
+    """Return the settings that a user needs for `FORWARDING_SCENARIOS`; there are none for other users."""
+    prefix, serial = number[:-5], number[-5:]
+    if prefix not in _FORWARDING_BY_PREFIX:
+        return {}
+    setting, target_prefix = _FORWARDING_BY_PREFIX[prefix]
+    return {setting: target_prefix + serial} | ({"ring_seconds": 5} if prefix == _NO_ANSWER else {})
 
 
 @dataclass(eq=False)
@@ -84,6 +113,16 @@ class Call:
     held_at: float = 0.0  # when a party sent a re-INVITE
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)
+
+    @property
+    def carrier_number(self) -> str:
+        """The number that a carrier must get: the target of the callee's forwarding, or else the dialled one."""
+        return str(next(iter(settings_of_user(self.dialled_number).values()), self.dialled_number))
+
+    def find_payer(self, answering_role: str) -> str:
+        """Return the user who must pay if a party with this role has answered; empty if no user must."""
+        is_forwarded = self.scenario_name in FORWARDING_SCENARIOS and answering_role in CARRIERS
+        return self.dialled_number if is_forwarded else self.billed_user
 
     @property
     def legs(self) -> list[Leg]:
@@ -112,6 +151,7 @@ class SimulatedTraffic:
         self._random = random.Random(seed)
         self.calls: dict[str, Call] = {}  # by dialled number
         self.habits: Iterator[Habit] = repeat(Habit.NONE)  # of the callers that get an answer and stay with it
+        self.default_scenarios = [*CALL_SCENARIOS]
         self.agents: dict[Address, UserAgent] = {}
         self._call_by_phone: dict[UserAgent, Call] = {}
         self.on_new_agent: Callable[[UserAgent], object] = lambda _: None
@@ -141,13 +181,13 @@ class SimulatedTraffic:
     def start_call(self, scenario_names: list[str] | None = None, topology_hiding_fraction: float = 0.25) -> Call:
         """Start a new test call: register its phones and then dial.
 
-        Its scenario is chosen at random from `scenario_names`, by default from all of
-        `CALL_SCENARIOS`. It uses topology hiding with the probability `topology_hiding_fraction`.
+        Its scenario is chosen at random from `scenario_names`, by default from
+        `default_scenarios`. It uses topology hiding with the probability `topology_hiding_fraction`.
         """
-        names = scenario_names or [*CALL_SCENARIOS]
-        kind = self._random.choices(names, [CALL_SCENARIOS[item].weight for item in names])[0]
+        names = scenario_names or self.default_scenarios
+        kind = self._random.choices(names, [ALL_SCENARIOS[item].weight for item in names])[0]
         call = self.plan_call(kind, self._random.random() < topology_hiding_fraction)
-        if CALL_SCENARIOS[kind].roles_allowed_to_answer and kind not in ("transferred", "dead"):
+        if ALL_SCENARIOS[kind].roles_allowed_to_answer and kind not in ("transferred", "dead"):
             call.habit = next(self.habits)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
@@ -156,8 +196,9 @@ class SimulatedTraffic:
                 call,
                 call.dialled_number,
             )
-        if CALL_SCENARIOS[kind].is_from_carrier:
-            caller = self.gateways[self._random.choice(CARRIERS)]
+        if ALL_SCENARIOS[kind].is_from_carrier:
+            # A user agent cannot be the caller and the callee of one call.
+            caller = self.gateways["north" if kind in FORWARDING_SCENARIOS else self._random.choice(CARRIERS)]
         else:
             caller = self._add_phone(call, self._new_phone_number(SUBSCRIBER_PREFIX))
             call.billed_user = caller.user
@@ -175,7 +216,7 @@ class SimulatedTraffic:
 
     def plan_call(self, kind: str, hides_topology: bool) -> Call:
         """Return a call that has a new number, which the callees will accept."""
-        number, uniform = (self._new_phone_number(CALL_SCENARIOS[kind].dialled_number_prefix), self._random.uniform)
+        number, uniform = (self._new_phone_number(ALL_SCENARIOS[kind].dialled_number_prefix), self._random.uniform)
         call = Call(kind, number, hides_topology, uniform(0.3, 6), uniform(1, 14), self.scheduler.now)
         self.calls[number] = call
         return call
@@ -301,11 +342,30 @@ class SimulatedTraffic:
             agent.send_final_response(leg, 404)
             return
         call.callees.append(leg)
+        scenario = ALL_SCENARIOS[call.scenario_name]
+        status = scenario.callee_response_status
+        if agent.role == "phone" and scenario.forwarding_phone_status is not None:
+            status = scenario.forwarding_phone_status
+        elif agent.role != "phone" and call.scenario_name in FORWARDING_SCENARIOS:
+            call.problems += _find_faults_of_forward(call, agent.role, invite)
         if agent.role == "box":
             call_later(0.2, agent.send_final_response, leg, 200)
         elif agent.role == "north" and call.scenario_name == "overflow":
             call_later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
             call_later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.send_180_ringing, leg)
-            if status := CALL_SCENARIOS[call.scenario_name].callee_response_status:
+            if status:
                 call_later(call.ring_s, agent.send_final_response, leg, status)
+
+
+def _find_faults_of_forward(call: Call, role: str, invite: ReceivedSipMessage) -> Iterator[str]:
+    """Yield what is wrong with the INVITE that a forwarded call sends to a carrier or to voicemail."""
+    assert call.caller is not None
+    if not invite.uri.startswith(f"sip:{call.dialled_number if role == 'box' else call.carrier_number}@"):
+        yield f"{role} got a call to {invite.uri}"
+    if f"sip:{call.caller.agent.user}@" not in invite.get("from"):
+        yield f"{role} got the caller ID {invite.get('from')}"
+    if not invite.get("diversion").startswith(f"<sip:{call.dialled_number}@"):
+        yield f"{role} got the Diversion {invite.get('diversion')}"
+    if role != "box" and call.scenario_name == "forward barred":
+        yield f"{role} got a barred call"

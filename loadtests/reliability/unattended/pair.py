@@ -82,8 +82,9 @@ class MachinePair:
         """Set up both machines, with `users` subscribers beside the tutorial's."""
         page, first = self.package.read_page("provider.md"), self.add_machine(1)
         self.follow_manual(first, "provider.md", "Install")
-        for name, language in (("sipherd.toml", "toml"), ("routing.py", "python")):
-            first.run(f"cat >{name}", find_code_block(page, language))
+        first.run("cat >sipherd.toml", find_code_block(page, "toml"))
+        if "`routing.py`:" in page:  # until release 1.3, the tutorial printed its policy
+            first.run("cat >routing.py", find_code_block(page, "python"))
         self.follow_manual(first, "provider.md", "Configure")
         self.follow_manual(first, "provider.md", "Anchor the media")
         self._configure_rtpengine(first)

@@ -19,6 +19,7 @@ from loadtests.machine.processes import process_tree_pids
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, PASSWORD, Kamailio, Server, Sipherd
 from loadtests.nodes.setups import settings
+from loadtests.nodes.tutorial import tutorial_config
 from loadtests.speed.ordinary_day.population import Population, Traffic
 from proxy.storage.modes import WRITE_BACK
 
@@ -128,7 +129,7 @@ class SipherdProvider(Provider):
         server = Sipherd(self.directory, self.sip_port)
         server.tcp_port, server.source_root = tcp_port, self._source_root
         phones, calls = self.binding_count * 5 // 4, 2 * self.traffic.concurrent_calls
-        text = settings.tutorial_file("toml").replace("203.0.113.2", self.south).replace('"tls.', '"server.')
+        text = tutorial_config().replace("203.0.113.2", self.south).replace('"tls.', '"server.')
         for pattern, replacement in {
             "^secret = .*": 'secret = "load-and-end-to-end-tests-0001"',
             "^runtime_dir = .*": f'runtime_dir = "{server.runtime_dir}"',

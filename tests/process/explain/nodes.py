@@ -10,11 +10,11 @@ from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 from loadtests.machine.ports import find_free_port
+from loadtests.nodes.tutorial import add_anchoring, tutorial_config, tutorial_policy
 from loadtests.nodes.warm_start import PreloadedServer
 from proxy.sip.message import parse
 from proxy.sip.patching import build_ack, build_response
 from tests.support.servers.process_harness import SOURCES, WAIT_TIMEOUT_S
-from tests.support.servers.provider import section_steps
 from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
@@ -33,14 +33,13 @@ INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '49', 'east,west'), 
 
 def shipped_set_ups():
     """Return the policy and the settings of the tutorial and of everything in conf/, by name."""
-    files = {name: text for name, text, _ in section_steps("Configure")}
-    policy = re.sub(r"create_dialog.*", r"\g<0>\n        request.anchor_media()", files["routing.py"])
-    set_ups = {"provider": (policy, files["sipherd.toml"] + '[media]\nrtpengine = ["127.0.0.1:2223"]\n')}
+    set_ups = {}
     for path in sorted((SOURCES / "conf").rglob("*.py")):
         own = path.with_suffix(".toml")
         settings = own if own.exists() else SOURCES / "conf/examples/tasks/sipherd.toml"
         set_ups[path.stem] = path.read_text(), settings.read_text()
-    return set_ups
+    media = '[media]\nrtpengine = ["127.0.0.1:2223"]\n'
+    return set_ups | {"provider": (add_anchoring(tutorial_policy()), tutorial_config() + media)}
 
 
 class Node(ExitStack):

@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from loadtests.nodes.servers import wait_for
+from loadtests.nodes.tutorial import insert_before_routing
 from proxy.errors import SipherdError
 from proxy.gateways.health import set_gateway_health
 from proxy.shm.arena import Arena
@@ -77,8 +78,7 @@ def write(path, text):
 
 def policy_with(node, path, statement):
     """Write the running policy with one more statement before the routing."""
-    marker = "    if number.startswith(OURS):"
-    return write(path, node.policy.read_text().replace(marker, f"    {statement}\n{marker}"))
+    return write(path, insert_before_routing(node.policy.read_text(), statement))
 
 
 def test_incoming_call_shows_lines_destinations_and_invite(node, explain):
@@ -86,7 +86,7 @@ def test_incoming_call_shows_lines_destinations_and_invite(node, explain):
     assert status == 0
     before, after = text.split("If destination 1 fails:")
     assert f"Result: forwarded to {BOB}@example.com" in before
-    assert "await request.relay(phones, timeout=25)" in before
+    assert "await request.relay(await request.lookup_number(), timeout=" in before
     assert 'await request.relay_to("voicemail")' in after
     assert f"2. box  sip:{BOB}@127.0.7.20:{node.port}  (set voicemail)" in after
     assert f"INVITE sip:{BOB}@{PHONE_HOSTS[BOB]}:{node.port} SIP/2.0" in after
@@ -197,7 +197,7 @@ def test_balancing_and_earlier_calls_make_no_difference(node, explain, cdrs, tmp
 @pytest.mark.parametrize(
     ("statement", "expected"),
     [
-        ('request.change_uri(user="0" + number)', "2 calls to +4915…: still south, with another called number"),
+        ('number += "0"', "2 calls to +4915…: still south, with another called number"),
         ('request.headers.add("Privacy", "id")', "2 calls to +4915…: still south, with another caller ID"),
         ("1 / 0", ": ZeroDivisionError (was south)"),
         ('await request.sql_query("SELECT 1")', "undetermined without the SQL statement 'SELECT 1' (--allow sql)"),

@@ -19,13 +19,15 @@ from proxy.core.next_hop.locate import NextHop, NextHopResult, build_next_hop_ad
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.little_endian import get_u32
 from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_listeners
+from tests.support.cluster.simulated_users import install_simulated_users
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.testing.configured import fake_worker_options
+from workers.testing.configured import LazyKeyValueTables, fake_worker_options
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.testing.policy_kit import FakeUsers, enable_authentication
@@ -101,7 +103,8 @@ class Node(FakeWorker):
 
     def restart(self) -> None:
         """Replace the worker and the sweep by new ones, which use the current dialog table and node ID."""
-        (self._directory / "answers.table").unlink()
+        for file in (self._directory / "answers.table", *self._directory.glob("table-*.table")):
+            file.unlink()
         self.start_worker()
         self._configure_worker()
 
@@ -109,6 +112,8 @@ class Node(FakeWorker):
         config, directory, sites = _load_config(), self._directory, self._sites
         self.worker.open_connection_tables = FlowTables([self.flows])
         enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB, EVE), PASSWORD)), config, directory)
+        install_simulated_users(self.worker)
+        self.worker.features[PolicyServices].tables = LazyKeyValueTables(self.worker, directory)
         FakeGateways(self, describe_gateway_sets(sites), {})
         self.sweep = _Sweep(self)
         CallSetupFailover(self.core, pid=len(self.proxy_cores)).resume_orphaned_calls()

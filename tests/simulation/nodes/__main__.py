@@ -20,7 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from loadtests.reliability.ledger.habits import Habit, parse_habits
-from loadtests.reliability.ledger.traffic import CALL_SCENARIOS
+from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, CALL_SCENARIOS, FORWARDING_SCENARIOS
 from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.corruptions import find_unnoticed_corruptions
 from tests.simulation.nodes.faults import FAULTS
@@ -34,8 +34,9 @@ TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk
 
 
 def parse_names(text: str) -> tuple[str, ...]:
-    """Return the names in a comma-separated list, or those of a group of faults."""
-    return tuple({"links": LINK_FAULTS, "relays": RELAY_FAULTS}.get(text) or filter(None, text.split(",")))
+    """Return the names in a comma-separated list, or those of a group of faults or of kinds of calls."""
+    groups = {"links": LINK_FAULTS, "relays": RELAY_FAULTS, "all": ALL_SCENARIOS, "forwards": FORWARDING_SCENARIOS}
+    return tuple(groups.get(text) or filter(None, text.split(",")))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -46,7 +47,9 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--faults", help=", ".join([*FAULTS, *LINK_FAULTS, *RELAY_FAULTS]))
-    parser.add_argument("--kinds", type=parse_names, default=tuple(CALL_SCENARIOS), help=", ".join(CALL_SCENARIOS))
+    parser.add_argument(
+        "--kinds", type=parse_names, default=tuple(CALL_SCENARIOS), help=", ".join([*ALL_SCENARIOS, "all", "forwards"])
+    )
     parser.add_argument("--habits", type=parse_habits, default=(), help="with links or relays: " + ", ".join(Habit))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")

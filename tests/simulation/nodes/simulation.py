@@ -11,10 +11,17 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
+from loadtests.nodes.tutorial import add_anchoring, basic_provider_policy
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.habits import Habit
-from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, GATEWAY_IP_BY_ROLE, Call
+from loadtests.reliability.ledger.traffic import (
+    CALL_SCENARIOS,
+    CARRIERS,
+    FORWARDING_SCENARIOS,
+    GATEWAY_IP_BY_ROLE,
+    Call,
+)
 from loadtests.reliability.ledger.violations import (
     Excuse,
     Kind,
@@ -76,6 +83,14 @@ class Scenario:
             has_audio=has_audio,
         )
 
+    @property
+    def has_service(self) -> bool:
+        """True if the nodes run the tutorial's policy.
+
+        Other scenarios run the basic one, so that a recorded seed keeps its course when the tutorial changes.
+        """
+        return not FORWARDING_SCENARIOS.keys().isdisjoint(self.kinds)
+
     def shortened(self) -> Scenario:
         """Return a cheaper scenario: one brief fault, and no calls that wait for a timeout."""
         kinds = tuple(kind for kind in self.kinds if kind not in ("unanswered", "dead"))
@@ -95,7 +110,7 @@ class Simulation:
         self.scenario, self._machine = scenario, machine
         self.network = network = Network(machine, scenario.seed, is_tracing, scenario.has_audio)
         network.router_probes, policy = scenario.router_probes, self._build_policy()
-        policy = setup.add_anchoring(policy) if scenario.has_audio else policy
+        policy = add_anchoring(policy) if scenario.has_audio else policy
         if scenario.habits:
             network.traffic.habits = islice(cycle(scenario.habits), scenario.seed % len(scenario.habits), None)
         for number in setup.NODE_IPS:
@@ -103,6 +118,8 @@ class Simulation:
             config = setup.build_config(number, home, is_anycast=scenario.is_anycast)
             config, node_policy = setup.adapt_to_habits(config, policy) if scenario.habits else (config, policy)
             settings = tomllib.loads(config)
+            if not scenario.has_service:
+                del settings["tables"], settings["flood"], settings["dialog"]["cdr_variables"]
             settings["workers"] = {"udp": scenario.workers}
             if scenario.has_witness and not scenario.is_anycast:
                 settings["cluster"]["witness"] = "redis://192.0.2.3"
@@ -114,7 +131,7 @@ class Simulation:
         self._lossy_periods: list[tuple[float, float]] = []  # the outages in which most packets got through
 
     def _build_policy(self) -> str:
-        return setup.build_policy()
+        return setup.build_policy("" if self.scenario.has_service else basic_provider_policy())
 
     def run(self) -> audit.AuditResult:
         """Run the scenario, and audit the calls and the nodes."""
@@ -268,7 +285,7 @@ class Simulation:
                 yield Violation(f"rule broken: for {agent.user}, {' '.join(text.splitlines()[:2])}")
 
     def _audit_nodes(self) -> Iterator[Violation]:
-        payers = {f"{call.billed_user}@example.com".encode() for call in self.calls.values()}
+        payers = {f"{call.find_payer(CARRIERS[0])}@example.com".encode() for call in self.calls.values()}
         keys = [b"caller\0" + payer for payer in sorted(payers)]
         keys += [GATEWAY_CALLS_PROFILE + b"\0" + name.encode() for name in GATEWAY_IP_BY_ROLE]
         for node in self.network.nodes:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from loadtests.nodes.tutorial import tutorial_policy
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.simple_agent import SimpleAgent, format_refer_to
 from loadtests.phones.wire import ReceivedSipMessage
@@ -137,13 +137,6 @@ class Agent(SimpleAgent):
         return f"<{self.response_contact or self.contact}>"
 
 
-def tutorial_policy() -> str:
-    """Return the policy of docs/provider.md."""
-    match = re.search(r"(?s)```python\n(.*?)```", (ROOT / "docs/provider.md").read_text())
-    assert match
-    return match[1]
-
-
 class Site:
     """A simulated provider with four users, a carrier, a PBX, an edge proxy and an outsider."""
 
@@ -165,6 +158,8 @@ class Site:
             profiles=["caller"] if tracked else None,
             gateways=sets if tracked else None,
         )
+        for user in (ALICE, BOB, CAROL, DAVE):  # the tutorial's barring would hide a call to PREMIUM
+            self.kit.users.settings[user] = {"barred": []}
         self.worker = self.kit.world.worker
         self.kit.add_address(1, CARRIER)
         self.kit.add_address(2, TRUSTED)
@@ -203,6 +198,10 @@ class Site:
             if not self._queue:
                 self._queue += self.kit.world.wait(0.01)
         return condition()
+
+    def confine_user(self, name: str, domain: str) -> None:
+        """Let a user exist in one domain only, instead of in both."""
+        self.kit.users.passwords[f"{name}@{domain}"] = self.kit.users.passwords.pop(name)
 
     def wait(self, seconds: float) -> None:
         """Advance the time and run the dialog actions that are due, as the timekeeper would."""

@@ -52,9 +52,10 @@ class Machine:
         self.virtual_ip = f"{address}0"
         self.port = port
         self.cwd = SOURCES  # the reader's current directory
-        for name in ("bin", "etc/sipherd", "etc/keepalived", "opt/sipherd/share", "var/lib/sipherd"):
+        for name in ("bin", "etc/sipherd", "etc/keepalived", "opt/sipherd/share/sipherd", "var/lib/sipherd"):
             (directory / name).mkdir(parents=True)
-        (directory / "opt/sipherd/share/sipherd").symlink_to(SOURCES / "conf" / "failover")
+        for path in (SOURCES / "conf/provider.py", *(SOURCES / "conf/failover").iterdir()):
+            (directory / "opt/sipherd/share/sipherd" / path.name).symlink_to(path)
         for name, text in PROGRAMS.items():
             program = directory / "bin" / name
             program.write_text(f"#!/bin/bash\n{text}\n")

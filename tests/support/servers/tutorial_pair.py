@@ -27,8 +27,8 @@ from loadtests.machine.namespaces import (
     node_static_address,
 )
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
+from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
 from tests.support.servers.forked_starts import forked_starts
-from tests.support.servers.provider import section_steps
 
 CARRIERS = {"north": "203.0.113.1", "south": "203.0.113.2", "west": "203.0.113.3", "box": "192.0.2.20"}
 # HOST sipherd cluster agent -c FILE
@@ -95,10 +95,9 @@ class TutorialPair:
         (directory / "ssh").write_text(SSH_SCRIPT.format(directory=directory, **names))
         (directory / "ssh").chmod(0o755)
         first = self.nodes[0]
-        for name, text, _ in section_steps("Configure"):
-            if name:
-                text = text.replace("/var/lib/sipherd", "var").replace("192.0.2.10", first.host)
-                (first.directory / name).write_text(text + settings * name.endswith(".toml"))
+        config = tutorial_config().replace("/var/lib/sipherd", "var").replace("192.0.2.10", first.host)
+        (first.directory / "sipherd.toml").write_text(config + settings)
+        (first.directory / "routing.py").write_text(tutorial_policy())
         first.install_certificate()
         self._mover = threading.Thread(target=self._follow_leases)
         self._mover.start()

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from loadtests.nodes.tutorial import insert_before_routing
 from proxy.sip.message import Message
 from tests.support.features.toll_fraud_agents import (
     ALICE,
@@ -46,7 +47,7 @@ SENDERS = [
 EXAMPLES = ROOT / "conf/examples"
 POLICIES = {
     "tutorial": tutorial_policy(),
-    "b2bua": tutorial_policy().replace("    if number.startswith(", "    request.b2bua()\n    if number.startswith("),
+    "b2bua": insert_before_routing(tutorial_policy(), "request.b2bua()"),
     **{name: (EXAMPLES / f"{name}.py").read_text() for name in ("spending_caps", "two_carriers", "residential")},
 }
 
@@ -163,6 +164,7 @@ def test_emergency_call_passes_the_limit_and_shows_a_withheld_number(tmp_path, n
 
 def test_tenants_of_the_tutorial_are_separate(tmp_path):
     site = Site(tmp_path)
+    site.confine_user(BOB, "example.com")
     other = Agent(site, "198.51.100.9", DAVE, "example.net")
     for caller, domain in product((other, site.carrier, site.alice), ("example.com", "example.net")):
         assert caller.dial(f"sip:{BOB}@{domain}", "Answer-Mode: Auto").status == 200

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from loadtests.nodes.tutorial import insert_route
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from tests.support.features.toll_fraud_agents import (
@@ -232,8 +233,7 @@ def test_refer_to_does_not_bypass_the_routing_of_the_policy(tmp_path, policy):
 
 
 def test_contact_of_a_call_pickup_does_not_lead_to_the_carrier(tmp_path):
-    pick_up = f'if number == "*8":\n        await request.pick_up("{BOB}")\n    elif number in PARKING'
-    site = Site(tmp_path, tutorial_policy().replace("if number in PARKING", pick_up))
+    site = Site(tmp_path, insert_route(tutorial_policy(), 'dialled == "*8"', f'await request.pick_up("{BOB}")'))
     site.bob.status = 180
     site.carrier.dial(BOB)
     site.dave.dial("*8", contact=AT_CARRIER)

@@ -140,6 +140,7 @@ def test_callee_pays_for_a_transfer_whatever_to_says(site):
 
 
 def test_owner_of_the_redirecting_binding_pays(site):
+    site.confine_user(DAVE, "example.net")
     namesake = Agent(site, "198.51.100.9", DAVE, "example.net")
     namesake.register()
     namesake.status, namesake.response_contact = 302, TO_PREMIUM
