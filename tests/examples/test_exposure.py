@@ -90,6 +90,27 @@ def test_public_gateway_with_private_address(tmp_path, listeners, gateway, warni
 
 
 @pytest.mark.parametrize(
+    ("listeners", "gateway", "warning"),
+    [
+        ([NAT], 'uri = "sip:10.0.0.20"', "would get"),
+        ([NAT], 'uri = "sip:pbx.internal"', "would get"),
+        ([NAT, PRIVATE], 'uri = "sip:10.0.0.20"', "may get"),
+        ([NAT, PRIVATE], 'uri = "sip:10.0.0.20", listener = "10.0.0.5:5060"', "would get"),
+        ([NAT, PRIVATE], 'uri = "sip:10.0.0.20", listener = "10.0.0.5:5080"', ""),
+        (["172.17.0.2:5060=10.0.0.5:5060"], 'uri = "sip:10.0.0.20"', ""),
+        ([NAT], 'uri = "sip:127.0.0.1:5070"', ""),
+    ],
+)
+def test_private_gateway_with_public_address(tmp_path, listeners, gateway, warning):
+    path = tmp_path / "sipherd.toml"
+    path.write_text(f"listen.udp = {listeners}\ngateways.a.members.b = {{ {gateway} }}")
+    found = [
+        f"{warning} the public address 203.0.113.5" in text for text in private_address_warnings(load_config(path))
+    ]
+    assert found == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
     "name", ["residential", "two_carriers", "trunking", "least_cost", "spending_caps", "integrations/prepaid"]
 )
 def test_check_warns_once_the_screening_is_removed(tmp_path, name):

@@ -40,36 +40,58 @@ def open_server_warnings(config: Config) -> Iterator[str]:
 
 
 def private_address_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each public gateway that would find a private address in our Via and Record-Route."""
+    """Yield a warning for each gateway that would find an address in our Record-Route that it may not reach."""
     members = {name: gateway for section in config.gateways.values() for name, gateway in section.members.items()}
     for name, gateway in members.items():
-        listeners = _listeners_towards_public_gateway(config.listen, gateway)
-        private = [each for each in listeners if _is_private_address((each.advertised or each).host)]
-        if private and private == listeners:
-            yield (
-                f"the gateway {name} is public, but would get the private address {private[0]}, so its BYEs are lost: "
-                f'advertise the public one in [listen], as in "{private[0]}=PUBLIC_IP:{private[0].port}"'
-            )
-        # The routing table cannot choose between two ports of one address.
-        elif any(each.host == other.host for each in private for other in listeners if other not in private):
-            yield (
-                f"the gateway {name} is public, but may get the private address {private[0]}: "
-                "set its `listener` to the one that advertises the public address"
-            )
+        yield from _public_gateway_warnings(name, _listeners_towards_gateway(config.listen, gateway, is_public=True))
+        yield from _private_gateway_warnings(name, _listeners_towards_gateway(config.listen, gateway, is_public=False))
 
 
-def _listeners_towards_public_gateway(listen: ListenSettings, gateway: GatewaySettings) -> list[Endpoint]:
-    """Return the listeners whose address a gateway may get; none if it is private or gets a host name instead."""
+def _public_gateway_warnings(name: str, listeners: list[Endpoint]) -> Iterator[str]:
+    private = [each for each in listeners if _is_private_address((each.advertised or each).host)]
+    if private and private == listeners:
+        yield (
+            f"the gateway {name} is public, but would get the private address {private[0]}, so its BYEs are lost: "
+            f'advertise the public one in [listen], as in "{private[0]}=PUBLIC_IP:{private[0].port}"'
+        )
+    # The routing table cannot choose between two ports of one address.
+    elif any(each.host == other.host for each in private for other in listeners if other not in private):
+        yield (
+            f"the gateway {name} is public, but may get the private address {private[0]}: "
+            "set its `listener` to the one that advertises the public address"
+        )
+
+
+def _private_gateway_warnings(name: str, listeners: list[Endpoint]) -> Iterator[str]:
+    mapped = [each for each in listeners if each.advertised and not _is_private_address(each.advertised.host)]
+    if mapped and mapped == listeners:
+        yield (
+            f"the gateway {name} is private, but would get the public address {mapped[0].advertised}, so its ACKs "
+            "and BYEs are lost: add a port without an advertised address to [listen] and make it the gateway's "
+            f"`listener`, or ignore this warning if {name} reaches the public address by hairpinning"
+        )
+    elif any(each.host == other.host for each in mapped for other in listeners if other not in mapped):
+        yield (
+            f"the gateway {name} is private, but may get the public address {mapped[0].advertised}: "
+            "set its `listener` to the one that advertises no address"
+        )
+
+
+def _listeners_towards_gateway(listen: ListenSettings, gateway: GatewaySettings, is_public: bool) -> list[Endpoint]:
+    """Return the listeners whose address a public or a private gateway may get.
+
+    There are none for a gateway of the other kind, on a loopback address, or with `our_name`.
+    """
     uri = parse_uri(gateway.next_hop_uri.encode())
     host = uri.host.decode().strip("[]").removesuffix(".")
     transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
     listeners = [*(listen.by_transport.get(transport) or listen.udp)]
     try:
-        is_public = not ip_address(host).is_loopback and not _is_private_address(host)
+        is_local, is_private = ip_address(host).is_loopback, _is_private_address(host)
         listeners = [each for each in listeners if (":" in each.host) == (":" in host)]
     except ValueError:
-        is_public = "." in host and not host.endswith(_PRIVATE_NAME_SUFFIXES)
-    if gateway.our_name or not is_public:
+        is_local, is_private = host == "localhost", "." not in host or host.endswith(_PRIVATE_NAME_SUFFIXES)
+    if gateway.our_name or is_local or is_private == is_public:
         return []
     if gateway.listener is not None:
         on_same_host = [each for each in listeners if each.host == gateway.listener.host]
