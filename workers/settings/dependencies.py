@@ -117,7 +117,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "media": {
         NOTHING: "rtpengine table",
         _sibling("rtpengine", "table"): """when_unavailable music move_calls move_timeout move_rate handover
-            strict_source""",
+            strict_source private_links""",
     },
     "cluster": {
         NOTHING: """bind id peers contents seed tags homes key_file peer_keys insecure provisioned from_database beat_ms

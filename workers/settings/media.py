@@ -78,6 +78,10 @@ class MediaSettings(SettingsSection):
     """Let rtpengine drop RTP from any address but the one that it has learned for a party (`strict-source`), so that
     others cannot inject audio. After NAT rebinding, a call is then silent in both directions until its next re-INVITE.
     """
+    private_links: Annotated[StrictBool, RELOADABLE] = False
+    """Let two rtpengines exchange the audio of a transferred call by their local addresses instead of their advertised
+    ones. Set it if they are in one network behind 1:1 NAT without hairpinning. One rtpengine needs no setting.
+    """
     music: Annotated[StrictStr, Field(examples=["/var/lib/rtpengine/waiting.wav"]), RELOADABLE] = ""
     """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg reads."""
 

@@ -139,6 +139,7 @@ class MediaRelayListUpdater:
         install_media_anchoring(worker, self._media_anchoring_feature)
         self._media_anchoring_feature.allows_handover = process_context.config.media.handover
         self._media_anchoring_feature.has_strict_source = process_context.config.media.strict_source
+        self._media_anchoring_feature.link_addresses.links_relays_locally = process_context.config.media.private_links
         if Legs in worker.features:
             _enable_moves(process_context, worker, self._media_anchoring_feature)
 

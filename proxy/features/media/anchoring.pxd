@@ -19,6 +19,8 @@ cdef class MediaAnchor:
     cdef public str music_on_hold_path
     cdef public bint allows_handover, has_strict_source
     cdef public object mover
+    cdef readonly object link_addresses
+    cpdef send_sdp_command(self, Dialog dialog, RelayLeg leg, str relay_name, dict command, object on_done)
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
     cpdef Dialog reload_dialog(self, Dialog dialog)

@@ -10,7 +10,9 @@ from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY
 from proxy.dialog.encoding.optional_fields import MEDIA_SESSION_FIELD, MEDIA_STATS_FIELD
+from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.commands import RelayLeg, call_id_at_media_relay, dialog_caller_tag
+from proxy.features.media.link_addresses import LinkAddresses
 from proxy.features.media.move_state import (
     count_move_result,
     has_party_moved,
@@ -26,7 +28,7 @@ from proxy.features.media.quality import (
     parse_media_relay_quality_stats,
 )
 from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
-from proxy.features.media.session import RELEASED_SESSION, MediaSession, decode_media_session
+from proxy.features.media.session import RELEASED_SESSION, Link, MediaSession, decode_media_session
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO
 from proxy.sip.message import Message
 
@@ -70,6 +72,7 @@ class MediaAnchor:
         self.allows_handover = False
         self.has_strict_source = False
         self.mover = Mover()
+        self.link_addresses = LinkAddresses(worker, relay_client)
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
@@ -85,12 +88,21 @@ class MediaAnchor:
         reloaded = None if tracker is None else tracker.get_dialog(dialog.key)
         return reloaded if reloaded is not None and reloaded.did == dialog.did else None
 
-    def roll_back_offer(self, dialog: Dialog, message: Message) -> None:
+    def send_sdp_command(
+        self, dialog: Dialog, leg: RelayLeg, relay_name: str, command: dict[str, BencodeValue], on_done: NgCallback
+    ) -> None:
+        """Send the offer or answer that `leg` has built."""
+        if leg.link is None and not dialog.has_bridge_state():
+            self.relay_client.send_command(relay_name, command, on_done)
+        else:
+            self.link_addresses.send_command(dialog, leg.link, relay_name, command, on_done)
+
+    def roll_back_offer(self, dialog: Dialog, message: Message, link: Link | None) -> None:
         """Roll the media relay back after an in-dialog offer was rejected.
 
         rtpengine has no rollback command, so the previous offer and answer are sent to it again. If
         the rejected offer went to a new relay session, that session is deleted instead, and the
-        call returns to its previous session.
+        call returns to its previous session. Without the `link` of the offer, the relay would change its ports.
         """
         current_dialog = self.reload_dialog(dialog)
         # these are the same in the request and in its failure response
@@ -103,7 +115,7 @@ class MediaAnchor:
             session.revert_to_previous_relay()
             store_media_session(current_dialog, session)
         else:
-            answerer = RelayLeg(receiver_tag, sender_tag, None, None)
+            answerer = RelayLeg(receiver_tag, sender_tag, None, link)
             self.replay_exchange(current_dialog, session, answerer, ignore_response)
 
     def replay_exchange(self, dialog: Dialog, session: MediaSession, answerer: RelayLeg, on_done: NgCallback) -> None:
@@ -118,8 +130,8 @@ class MediaAnchor:
         session.mark_known_to_relay(answerer.tag)
         store_media_session(dialog, session)
         del offer["replace"], answer["replace"]  # the o= versions that the parties see must not skip
-        name = session.relay_name
-        self.relay_client.send_command(name, offer, lambda _: self.relay_client.send_command(name, answer, on_done))
+        send = partial(type(self).send_sdp_command, self, dialog, answerer, session.relay_name)
+        send(offer, lambda _: send(answer, on_done))
 
     def discard_session(self, dialog: Dialog, session: MediaSession) -> None:
         """Delete a session without its statistics, within a second of its relay being up."""

@@ -97,7 +97,7 @@ def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPar
         is_separate = bool((profile and profile.is_encrypted) or (state and state.moh_call_key))
         is_separate |= lacks_peer_relay
     if peer is None or peer_call is None or not lacks_peer_relay:
-        return Link(tag, peer_call is not None, None, is_separate)
+        return Link(tag, peer_call is not None, None, is_separate, b"" if peer_call is None else peer_call.key)
     return Link(tag, False, _profile_without_relay(peer_call, peer), is_separate)
 
 

@@ -123,4 +123,5 @@ class CallLegs:
         media = self.worker.features.get(MediaAnchor)
         if media is not None:
             for hop in reversed(self.list_relay_hops(message)):
-                media.roll_back_offer(hop.dialog, message if hop.with_own_tags is None else hop.with_own_tags(message))
+                in_call = message if hop.with_own_tags is None else hop.with_own_tags(message)
+                media.roll_back_offer(hop.dialog, in_call, hop.link)

@@ -43,9 +43,10 @@ _QUALITY_KEYS: Final = (  # for quality.py and one_way_audio.py
 )
 _MONITORING_KEYS: Final = (b"endpoint", b"port", b"errors", b"statistics", b"totalstatistics", b"finaltimeoutsessions")
 _SUBSCRIPTION_KEYS: Final = (b"subscriptions", b"stats_out", b"bytes")  # for recording/audio_check.py
+_LINK_KEYS: Final = (b"local port", b"local address")  # for link_addresses.py
 _DELETE_RESPONSE_KEYS: Final = KeyFilter([*_RESULT_KEYS, *_QUALITY_KEYS], [b"tags", b"SSRC"])
 _OTHER_RESPONSE_KEYS: Final = KeyFilter(
-    [*_RESULT_KEYS, *_QUALITY_KEYS, *_MONITORING_KEYS, *_SUBSCRIPTION_KEYS], [b"tags", b"SSRC"]
+    [*_RESULT_KEYS, *_QUALITY_KEYS, *_MONITORING_KEYS, *_SUBSCRIPTION_KEYS, *_LINK_KEYS], [b"tags", b"SSRC"]
 )
 UNPARSABLE_NG_RESPONSE_ERROR: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 

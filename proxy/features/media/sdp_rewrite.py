@@ -148,7 +148,7 @@ def _on_message_without_sdp(media: MediaAnchor, dialog: Dialog, session: MediaSe
             answer = receiver.build_command(dialog, session, party_sdp.received_sdp, True)
             if session.has_branch(message.branch):
                 answer["via-branch"] = message.branch
-            media.relay_client.send_command(session.relay_name, answer, ignore_response)
+            media.send_sdp_command(dialog, receiver, session.relay_name, answer, ignore_response)
             session.answerer_tag = sender_tag
             store_media_session(dialog, session)
 
@@ -341,7 +341,9 @@ class PendingSdpRewrite:
         if self.is_offer_replayed:
             self._replay_offer(command)
         else:
-            self.media_anchor.relay_client.send_command(self.relay_name, command, self._on_relay_response)
+            self.media_anchor.send_sdp_command(
+                self.dialog, self.receiver, self.relay_name, command, self._on_relay_response
+            )
 
     def _note_answerer(self, session: MediaSession) -> None:
         """Record the tag of an early answer, or of any answer after one. Most calls have neither."""
@@ -350,7 +352,9 @@ class PendingSdpRewrite:
 
     def _replay_offer(self, answer: dict[str, BencodeValue]) -> None:
         """Create the session for an answer by repeating its offer, so that the offerer gets an SDP that it can use."""
-        session, receiver, client = load_media_session(self.dialog), self.receiver, self.media_anchor.relay_client
+        session, receiver = load_media_session(self.dialog), self.receiver
+        media = self.media_anchor
+        send = partial(type(media).send_sdp_command, media, self.dialog, receiver, self.relay_name)
         session.sdp_by_tag[receiver.sender_tag] = PartySdp(self.sdp)  # it shows the answerer's media profile
         answerer = RelayLeg(receiver.sender_tag, receiver.tag, None, receiver.link)
         offer = answerer.build_command(self.dialog, session, session.sdp_from(receiver.tag), False)
@@ -360,9 +364,9 @@ class PendingSdpRewrite:
             if response is None:
                 self._on_relay_response(None)
             else:
-                client.send_command(self.relay_name, answer, self._on_relay_response)
+                send(answer, self._on_relay_response)
 
-        client.send_command(self.relay_name, offer, on_response)
+        send(offer, on_response)
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""

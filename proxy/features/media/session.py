@@ -63,6 +63,7 @@ class Link(NamedTuple):
     # The link needs its own ports at the relay. The original party keeps its ports, keys and DTLS
     # connection, because it returns to the call if the transfer fails.
     is_separate: bool = False
+    peer_dialog_key: bytes = b""  # of the other call, if `leads_to_relay`
 
 
 class PartySdp:

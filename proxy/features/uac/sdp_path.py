@@ -78,4 +78,5 @@ class RelayPath(SdpPath):
     def roll_back(self, party: Party) -> None:
         """Give the relay the previous offer and answer again."""
         if (media := self._worker.features.get(MediaAnchor)) is not None:
-            media.roll_back_offer(party.dialog, wrap_sdp_in_synthetic_request(party, "INVITE", 1, b""))
+            for hop in hops_to_party(self._worker, party, self._uses_link):
+                media.roll_back_offer(hop.dialog, wrap_sdp_in_synthetic_request(party, "INVITE", 1, b""), hop.link)

@@ -407,6 +407,9 @@ class SimulatedNode:
             install_simulated_users(worker.worker_context)
         # A simulation must not query the machine's nameserver.
         worker.resolver._resolve_first_existing_host = lambda _, on_result: on_result(NextHopResult((), "no DNS"))
+        if (media := worker.worker_context.features.get(MediaAnchor)) is not None:
+            # No simulated relay is behind NAT, and the query for its local address would shift the listed seeds.
+            media.link_addresses._find_source = lambda *_: None
         worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (on_wait, on_sleep)
         with suppress(_Started):
             worker.serve()
