@@ -123,7 +123,7 @@ class RouteTable:
     def set_time_window_active(self, index: int, is_active: bool) -> None:
         """Record whether the time window of a routing rule applies now; `index` is the window's index.
 
-        Only one process, `timekeeper`, calls this. The others only read the result.
+        Once the file is published, only `timekeeper` calls this. The other processes only read the result.
         """
         self.arena.put_u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * index, is_active)
 

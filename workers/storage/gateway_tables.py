@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -29,6 +30,7 @@ from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS
+from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.storage import kamailio_lcr, kamailio_rows
@@ -229,9 +231,11 @@ class GatewayTableLoader:
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
         encoded_metadata = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
-        self._route_snapshots_kept_open.append(
-            RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
-        )
+        table = RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
+        now = datetime.now(UTC)
+        for index, timerec in enumerate(metadata["times"]):  # the timekeeper takes over within a second
+            table.set_time_window_active(index, parse_timerec(timerec)(now))
+        self._route_snapshots_kept_open.append(table)
         self._gateway_state_table.publish_gateway_list_version(generation)
         del self._route_snapshots_kept_open[:-MAX_SNAPSHOT_FILES]
         gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)

@@ -98,6 +98,17 @@ def snapshot_files(context: Any) -> set[str]:
     return {path.name for path in context.config.node.runtime_dir.glob("*.book")}
 
 
+def test_time_rules_are_evaluated_before_a_snapshot_is_published(context, database):
+    rule = "INSERT INTO dr_rules (groupid, prefix, gwlist, timerec) VALUES ('0', '{}', 'a', '{}')"
+    insert(
+        database, rule.format(1, "UTC|20000101T000000|20000102T000000"), rule.format(2, "UTC|20000101T000000||P99999D")
+    )
+    GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
+    source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
+    source.reload_if_changed(context.config.gateways)
+    assert [source.route_snapshot.is_time_window_active(index) for index in (0, 1)] == [False, True]
+
+
 def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database):
     tables = GatewayTableLoader(context, [database])
     # the last generation has one digit more than the previous one
@@ -381,9 +392,7 @@ def test_rule_applies_only_within_its_time_recurrence(context, database):
     )
     GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
     timekeeper, results = GatewayHealthMonitor(context), []
-    assert CommandRegistry(context).call("dr_number_routing", ["4940", 4]) != "No match", (
-        "the rule matches until the timekeeper has checked the time"
-    )
+    assert CommandRegistry(context).call("dr_number_routing", ["4940", 4]) == "No match"
     for day in (1, 2):
         timekeeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
         results.append(CommandRegistry(context).call("dr_number_routing", ["4940", 4]) != "No match")
