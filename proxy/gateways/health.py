@@ -1,12 +1,14 @@
 """Gateway health: the rules for marking a gateway down and up again.
 
 Both calls and OPTIONS pings count as health checks. Any response from the network is a success
-except 503, by which the gateway says that it is unavailable.
+except 503, by which the gateway says that it is unavailable. Wholesale carriers also send 503 for a number to which
+they have no route, so for calls only a long series of them counts.
 """
 
 from __future__ import annotations
 
 from proxy.shm.gateway_table import (
+    CONSECUTIVE_503S_FIELD,
     CONSECUTIVE_RESPONSES_FIELD,
     CONSECUTIVE_TIMEOUTS_FIELD,
     IS_DOWN_FIELD,
@@ -20,6 +22,7 @@ from proxy.shm.gateway_table import (
 
 FAILURES_BEFORE_FASTER_PINGS = 2  # consecutive failures after which it is pinged every second
 _FAILURES_TO_MARK_DOWN = 3  # consecutive failures after which it is down
+_REJECTED_CALLS_TO_MARK_DOWN = 30
 _SUCCESSES_TO_MARK_UP = 2  # successes after which it is up again
 # interval at which one real call may test a gateway that is down
 _DOWN_GATEWAY_TRIAL_INTERVAL_MS = 30_000
@@ -33,6 +36,8 @@ def record_gateway_success(table: GatewayTable, row: int, now_ms: int, wall_ms: 
         table.write_u32(row, RESPONDS_TO_OPTIONS_FIELD, 1)
     if table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD):
         table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, 0)
+    if table.read_u32(row, CONSECUTIVE_503S_FIELD):
+        table.write_u32(row, CONSECUTIVE_503S_FIELD, 0)
     if not table.read_u32(row, IS_DOWN_FIELD):
         return False
     responses = table.read_u32(row, CONSECUTIVE_RESPONSES_FIELD) + 1
@@ -57,6 +62,16 @@ def record_gateway_failure(table: GatewayTable, row: int, reason: bytes, wall_ms
         table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
         return False
     return timeout_count >= _FAILURES_TO_MARK_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
+
+
+def record_rejected_call(table: GatewayTable, row: int, reason: bytes, wall_ms: int) -> bool:
+    """Record a 503 without Retry-After in response to a call; return True if the gateway has now gone down."""
+    if table.read_u32(row, IS_DOWN_FIELD):
+        table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
+        return False
+    count = table.read_u32(row, CONSECUTIVE_503S_FIELD) + 1
+    table.write_u32(row, CONSECUTIVE_503S_FIELD, count % _REJECTED_CALLS_TO_MARK_DOWN)
+    return count >= _REJECTED_CALLS_TO_MARK_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
 
 
 def set_gateway_health(table: GatewayTable, row: int, is_down: bool, reason: bytes, wall_ms: int) -> bool:

@@ -16,7 +16,13 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_challenge_meant_for_caller
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
-from proxy.gateways.health import parse_retry_after, record_gateway_failure, record_gateway_success, suspend_gateway
+from proxy.gateways.health import (
+    parse_retry_after,
+    record_gateway_failure,
+    record_gateway_success,
+    record_rejected_call,
+    suspend_gateway,
+)
 from proxy.shm.gateway_table import (
     CALLS_ANSWERED_COUNTER,
     CALLS_ATTEMPTED_COUNTER,
@@ -58,6 +64,8 @@ def record_gateway_result(
         or branch.has_provisional_response
     ):
         has_changed = record_gateway_success(table, row, now_ms, wall_ms)
+    elif response is not None and request.forwarding.is_invite and not response.named(b"Retry-After"):
+        has_changed = record_rejected_call(table, row, REASON_PREFIX_OF_503 + response.reason, wall_ms)
     elif response is not None:
         has_changed = record_gateway_failure(table, row, REASON_PREFIX_OF_503 + response.reason, wall_ms)
     elif request.cancelled:

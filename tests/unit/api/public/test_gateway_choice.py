@@ -62,6 +62,6 @@ def test_gateway_that_the_policy_marks_down(tmp_path, skip, at_once, when_trial_
 @pytest.mark.parametrize(("skip", "order"), [("unavailable", "b"), ("unresponsive", "ba")])
 def test_gateway_that_responds_with_503(tmp_path, skip, order):
     kit = kit_with_options(tmp_path, f"skip={skip!r}")
-    for _ in range(3):
-        kit.answer(kit.request("INVITE", "sip:relay@example.com")[-1], 503)
+    for _ in range(30):
+        kit.answer(kit.answer(kit.request("INVITE", "sip:relay@example.com")[-1], 503)[-1], 404)
     assert selected(kit) == order

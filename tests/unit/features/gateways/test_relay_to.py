@@ -99,6 +99,25 @@ def test_timeout_and_503_fail_over_and_result_names_gateway(kit: PolicyKit) -> N
     assert logged_result(kit) == "result {'status': 200, 'taken': 'spare', 'tried': 3}"
 
 
+@pytest.mark.parametrize(
+    ("responses", "next_host"),
+    [
+        ([503] * 29, b"192.0.2.50"),
+        ([*[503] * 29, 486, *[503] * 29], b"192.0.2.50"),
+        ([503] * 30, b"192.0.2.51"),
+        ([None, 503, None, 503, None], b"192.0.2.51"),
+    ],
+)
+def test_503_for_unroutable_numbers_leaves_a_carrier_up_but_a_dead_one_is_noticed(kit, responses, next_host):
+    for status in responses:
+        invite = call(kit)
+        last = (kit.answer(invite, status) if status else kit.advance(4.1))[-1]
+        assert (invite.to.host, is_invite(last)) == (b"192.0.2.50", status != 486)
+        if is_invite(last):
+            kit.answer(last, 404)
+    assert call(kit).to.host == next_host
+
+
 def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
     statuses = (403, 404, 408, 480, 500, 501, 502, 504, 505, 603)
     led_on = [status for status in statuses if is_invite(kit.answer(call(kit), status)[-1])]
@@ -394,8 +413,8 @@ def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
 
 
 def test_down_reason_is_status_line_of_gateway(kit: PolicyKit) -> None:
-    for _ in range(3):
-        kit.answer(call(kit), 503, "No trunks")
+    for _ in range(30):
+        kit.answer(kit.answer(call(kit), 503, "No trunks")[-1], 404)
     assert "gateway is down {'gateway': 'north', 'reason': b'503 No trunks'}" in kit.log
     kit.advance(31)
     for _ in range(2):
