@@ -141,6 +141,7 @@ def build_gateway_set_definitions(
         name: carrier_account_settings(gateway_entry_from_settings(name, member))
         for name, member in configured_gateways
     }
+    proxied = {name: member for name, member in configured_gateways if member.outbound_proxy}
     for section_name, gateway_set in sets.items():
         options = (gateway_set.order, gateway_set.probe, gateway_set.keep_uri)
         if not gateway_set.table:
@@ -159,21 +160,31 @@ def build_gateway_set_definitions(
                 entry._replace(**{**extra_fields.get(entry.name, {}), **accounts.get(entry.name, {})})
                 for entry in (GatewayEntry(*row) for row in rows)
             ]
+            members = [_send_through(entry, proxied.get(entry.name)) for entry in members]
             if gateway_set.table == DISPATCHER_TABLE:
                 members.sort(key=lambda entry: entry.priority)
             groups[name] = GatewaySetDefinition(*options, gateway_set.table, int(set_id), members)
     return groups
 
 
+def _send_through(entry: GatewayEntry, member: settings.GatewaySettings | None) -> GatewayEntry:
+    """Return a table's gateway with the outbound proxy of the member that has its name, if there is one."""
+    if member is None:
+        return entry
+    return entry._replace(uri=member.model_copy(update={"uri": entry.uri}).next_hop_uri, domain_uri=entry.uri)
+
+
 def carrier_account_settings(gateway: GatewayEntry) -> dict[str, Any]:
     """Return a gateway's carrier account settings as a dict of field name to value.
 
-    These settings describe this server's account with the carrier. They include the credentials,
+    These settings describe this server's account with the carrier. They include the credentials, the limits,
     the outbound registration and `gateway.our_name`, the name by which the gateway knows this
     server. They apply in every gateway set that contains the gateway.
     """
     account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if gateway.username else ()
-    extension_names = [item for item in ("our_name", "user", "sources") if getattr(gateway, item)]
+    extension_names = [
+        item for item in ("our_name", "user", "sources", "calls", "per_second") if getattr(gateway, item)
+    ]
     return {item: getattr(gateway, item) for item in (*account_fields, *extension_names)}
 
 

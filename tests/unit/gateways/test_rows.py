@@ -453,6 +453,33 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
     assert (gateway_entry.uri, gateway_entry.prefix, gateway_entry.strip) == (entry.uri, entry.prefix, entry.strip)
 
 
+# `dr_gateways` has columns for these, or its rules decide. `each_address` would need further rows.
+DECIDED_BY_THE_TABLE = {"uri", "enabled", "weight", "priority", "prefix", "strip", "listener", "attrs", "description"}
+ACCOUNT = {"uri": "sip:192.0.2.9", "username": "us", "register_seconds": 60}
+OTHER_VALUES = {
+    **dict.fromkeys(("calls", "per_second", "register_seconds"), 7),
+    **dict.fromkeys(("user", "our_name", "username", "password"), "other"),
+    **dict.fromkeys(("outbound_proxy", "aor", "registrar", "contact", "third_party_registrant"), "sip:x@other.example"),
+    "sources": ["198.51.100.0/24"],
+    "contact_params": ";a",
+}
+
+
+@pytest.mark.parametrize("name", sorted(GatewaySettings.model_fields.keys() - DECIDED_BY_THE_TABLE - {"each_address"}))
+def test_setting_without_a_column_applies_to_the_table_gateway_of_that_name(name: str) -> None:
+    entry = only_gateway("dr_gateways", GATEWAY)
+
+    def build(member: dict[str, object]) -> GatewayEntry:
+        sets = {"a": GatewaySetSettings(table="dr_gateways")}
+        sets["b"] = GatewaySetSettings.model_validate({"members": {entry.name: member}})
+        return build_gateway_set_definitions(sets, {"groups": {"a": {"0": [entry]}}})["a"].members[0]
+
+    changed = build(ACCOUNT | {name: OTHER_VALUES[name]})
+    field = {"register_seconds": "register", "outbound_proxy": "uri"}.get(name, name)
+    assert getattr(changed, field) in (OTHER_VALUES[name], ("198.51.100.0/24",))
+    assert (changed.domain_uri or changed.uri) == entry.uri
+
+
 def test_every_gateway_setting_has_an_entry_field() -> None:
     others = GatewaySettings.model_fields.keys() - {*GatewayEntry._fields, "each_address"}  # that multiplies entries
     assert others == {"listener", "register_seconds", "outbound_proxy"}  # the entry's `socket`, `register` and `uri`

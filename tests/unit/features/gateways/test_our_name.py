@@ -222,7 +222,7 @@ def test_account_settings_apply_to_table_row_of_same_name(uri, transport_param):
         contact=f"sip:us@us.example{transport_param}",
     )
     plain = GatewayEntry("plain", "sip:192.0.2.3", username="us", aor="sip:us@192.0.2.3")
-    row = north._replace(uri="sip:192.0.2.1", enabled=False, calls=0, socket="udp:1")
+    row = north._replace(uri="sip:192.0.2.1", enabled=False, socket="udp:1")
     south = GatewayEntry("south", "sip:192.0.2.2", our_name="them.example")
     assert build_gateway_set_definitions(sets, {"groups": {"rows": {"3": rows}}, "later": later}) == {
         "own": GatewaySetDefinition("free", 7, True, members=[north, plain]),
