@@ -18,6 +18,7 @@ from proxy.features.gateways.registration import (
     STATE_REGISTERED,
     STATE_REGISTERING,
     STATE_UNREGISTERING,
+    STATE_WRONG_CREDENTIALS,
     UNREGISTERING_STATES,
     GatewayRegistration,
 )
@@ -35,7 +36,9 @@ from workers.runtime.internal_messages import InternalMessage, send_to_worker_ow
 
 # fraction of the lifetime left when a registration is refreshed
 _LIFETIME_FRACTION_LEFT_AT_REFRESH: Final = 0.1
-_REGISTER_RETRY_DELAY_S: Final = 60  # retry delay after a failure
+# The time between failed attempts doubles from the first value to the second. Each goes to the next address.
+_FIRST_RETRY_DELAY_S: Final = 5
+_REGISTER_RETRY_DELAY_S: Final = 60
 # longer than two transactions, so the sending worker must have died
 _PENDING_REGISTER_TIMEOUT_S: Final = 80
 _MAX_REGISTERS_PER_TICK: Final = 50
@@ -91,7 +94,7 @@ class OutboundRegisterScheduler:
         is_new = self._gateway_table.read_u64(row, REGISTRATION_ACCOUNT_HASH_FIELD) != _carrier_account_settings_hash(
             registration.gateway
         )
-        if not is_new and not self._is_register_due(row, wall_time):
+        if not is_new and not self._is_register_due(row, wall_time, 1 if previous is None else previous.attempt_number):
             return False
         if previous is not None and previous.registrar_aor_and_contact != registration.registrar_aor_and_contact:
             self._unregister_old_account(previous)
@@ -103,7 +106,7 @@ class OutboundRegisterScheduler:
         self._send_register(registration._replace(attempt_number=attempt), row, STATE_REGISTERING, wall_time)
         return True
 
-    def _is_register_due(self, row: int, wall_time: int) -> bool:
+    def _is_register_due(self, row: int, wall_time: int, failure_count: int) -> bool:
         state = self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
         sent_at = self._gateway_table.read_u64(row, REGISTERED_AT_FIELD)
         if state in {STATE_NOT_REGISTERED, *UNREGISTERING_STATES}:
@@ -114,9 +117,11 @@ class OutboundRegisterScheduler:
             return wall_time >= registered_until - max(
                 int(_LIFETIME_FRACTION_LEFT_AT_REFRESH * lifetime), min(2, lifetime // 2)
             )
-        return wall_time >= sent_at + (
-            _REGISTER_RETRY_DELAY_S if state in FAILED_REGISTRATION_STATES else _PENDING_REGISTER_TIMEOUT_S
-        )
+        if state not in FAILED_REGISTRATION_STATES:
+            return wall_time >= sent_at + _PENDING_REGISTER_TIMEOUT_S
+        if state == STATE_WRONG_CREDENTIALS:  # another host would reject them too, and carriers ban quick retries
+            return wall_time >= sent_at + _REGISTER_RETRY_DELAY_S
+        return wall_time >= sent_at + min(_FIRST_RETRY_DELAY_S << min(failure_count - 1, 8), _REGISTER_RETRY_DELAY_S)
 
     def _unregister(self, entry: GatewayEntry, row: int, wall_time: int) -> bool:
         """Send a REGISTER that removes the binding at a disabled gateway, if such a request is due.

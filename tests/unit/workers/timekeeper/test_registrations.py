@@ -10,9 +10,11 @@ import pytest
 from proxy.features.gateways.registration import (
     CSEQS_RESERVED_PER_REGISTRATION,
     STATE_NOT_REGISTERED,
+    STATE_REGISTER_TIMEOUT,
     STATE_REGISTERED,
     STATE_REGISTERING,
     STATE_REGISTRAR_ERROR,
+    STATE_WRONG_CREDENTIALS,
     GatewayRegistration,
 )
 from proxy.shm.gateway_table import (
@@ -117,10 +119,18 @@ def test_short_registration_is_refreshed_two_seconds_before_expiry(timekeeper: R
     assert timekeeper.tick(gateway_sets(), 1) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_failed_registration_is_retried_with_attempt_count(timekeeper: RegistrationHarness) -> None:
-    for attempt in (2, 3):
-        timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
-        assert timekeeper.tick(gateway_sets(), 59) == []
+@pytest.mark.parametrize(
+    ("state", "delays"),
+    [
+        (STATE_REGISTRAR_ERROR, (5, 10, 20, 40, 60, 60)),
+        (STATE_REGISTER_TIMEOUT, (5, 10)),
+        (STATE_WRONG_CREDENTIALS, (60, 60)),
+    ],
+)
+def test_failed_registration_is_retried_with_attempt_count(timekeeper: RegistrationHarness, state, delays) -> None:
+    for attempt, delay_s in enumerate(delays, 2):
+        timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, state)
+        assert timekeeper.tick(gateway_sets(), delay_s - 1) == []
         assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
         assert timekeeper.requests[0].attempt_number == attempt
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
