@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from workers.system.kernel_addresses import (
@@ -23,6 +24,8 @@ from workers.system.kernel_addresses import (
 
 # linux/netlink.h, linux/rtnetlink.h, linux/neighbour.h
 _RTM_NEWROUTE, _RTM_GETROUTE, _RTM_NEWNEIGH, _RTM_GETNEIGH = 24, 26, 28, 30
+_RTM_SETNEIGHTBL: Final = 67
+_NDTA_NAME, _NDTA_PARMS, _NDTPA_IFINDEX, _NDTPA_MCAST_REPROBES = 1, 6, 1, 17
 _NLM_F_REPLACE, _NLM_F_CREATE = 0x100, 0x400
 _RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_GATEWAY, _RTA_PREFSRC = 1, 2, 4, 5, 7
 _NDA_DST: Final = 1
@@ -33,6 +36,8 @@ _NLMSGHDR: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, por
 _RTMSG: Final = struct.Struct("=BBBBBBBBI")  # family, destination prefix, source prefix, ...
 _NDMSG: Final = struct.Struct("=BxxxiHBB")  # family, interface, state, flags, type
 _LOOPBACK_INTERFACE_INDEX: Final = 1
+# One a second. With the kernel's default timers, an entry is usable for up to 53 s after its last confirmation.
+_BROADCAST_REPROBES: Final = 53
 
 
 class KernelRoute(NamedTuple):
@@ -98,6 +103,23 @@ def resolve_neighbour(interface_index: int, address: IpAddress) -> None:
     _exchange(_RTM_NEWNEIGH, _NLM_F_REPLACE | _NLM_F_CREATE, _pack_neighbour(interface_index, address, 0, _NTF_USE))
 
 
+def set_broadcast_reprobing(interface_index: int, like: IpAddress, is_on: bool) -> None:
+    """Have the kernel keep an interface's unconfirmed ARP or NDP entries and probe them by broadcast, or end that.
+
+    By default it discards an entry after three unicast probes, and then sends nothing to that neighbour until it
+    responds. A value that the operator has set in `mcast_resolicit` stays. Raise PermissionError without CAP_NET_ADMIN.
+    """
+    setting = Path(f"/proc/sys/net/ipv{like.version}/neigh", socket.if_indextoname(interface_index), "mcast_resolicit")
+    present, wanted = (0, _BROADCAST_REPROBES) if is_on else (_BROADCAST_REPROBES, 0)
+    if int(setting.read_bytes()) != present:
+        return
+    # The service's sandbox has /proc/sys read-only.
+    values = {_NDTPA_IFINDEX: struct.pack("=I", interface_index), _NDTPA_MCAST_REPROBES: struct.pack("=I", wanted)}
+    table = b"arp_cache\0" if like.version == 4 else b"ndisc_cache\0"
+    attributes = _pack_attributes({_NDTA_NAME: table, _NDTA_PARMS: _pack_attributes(values)})
+    _exchange(_RTM_SETNEIGHTBL, 0, struct.pack("=Bxxx", _family_of(like)) + attributes)
+
+
 def list_neighbours(interface_index: int, like: IpAddress) -> list[IpAddress]:
     """Return some of the hosts that the kernel has resolved on an interface, in the address family of `like`."""
     response = _exchange(_RTM_GETNEIGH, NLM_F_DUMP, _NDMSG.pack(_family_of(like), 0, 0, 0, 0))
@@ -114,7 +136,7 @@ def _exchange(kind: int, flags: int, body: bytes) -> bytes:
             response = netlink.recv(RECEIVE_BUFFER_BYTES)
         except BlockingIOError:  # a successful change has no response
             return b""
-    if kind == _RTM_NEWNEIGH and _NLMSGHDR.unpack_from(response)[1] == NLMSG_ERROR:
+    if kind in (_RTM_NEWNEIGH, _RTM_SETNEIGHTBL) and _NLMSGHDR.unpack_from(response)[1] == NLMSG_ERROR:
         code = -struct.unpack_from("=i", response, _NLMSGHDR.size)[0]
         raise OSError(code, os.strerror(code))
     return response
@@ -143,7 +165,13 @@ def _pack_neighbour(interface_index: int, address: IpAddress, state: int, flags:
 
 
 def _pack_addresses(attributes: Mapping[int, IpAddress]) -> bytes:
-    return b"".join(struct.pack("=HH", 4 + len(ip.packed), kind) + ip.packed for kind, ip in attributes.items())
+    return _pack_attributes({kind: address.packed for kind, address in attributes.items()})
+
+
+def _pack_attributes(attributes: Mapping[int, bytes]) -> bytes:
+    return b"".join(
+        struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4) for kind, value in attributes.items()
+    )
 
 
 def _unpack_address(packed: bytes) -> IpAddress | None:

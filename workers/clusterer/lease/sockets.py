@@ -83,16 +83,20 @@ class ArpProbe:
     def __init__(self, interface_index: int, router: IpAddress) -> None:
         self._entry = interface_index, router
         self._pending: list[int] = []  # the first and the latest probe without a response
+        self._may_be_reprobing = True  # an earlier probe may have left it on
 
     def send(self, now: int) -> None:
         """Send a request. The entry stays usable meanwhile.
 
-        After a second of silence, the kernel is left to finish its own probes. It then asks by broadcast, and so finds
-        a router whose MAC address has changed.
+        After a second of silence, the kernel is left to continue the probes. It then asks by broadcast, and so finds
+        a router whose MAC address has changed. It must not discard the entry, because a router may keep forwarding
+        while it ignores ARP.
         """
+        is_overdue = self._pending and now - self._pending[0] >= _ARP_UNICAST_PERIOD_MS
+        if is_overdue:
+            self._set_reprobing(True)
         with suppress(OSError):
             state = kernel_routes.read_neighbour_state(*self._entry)
-            is_overdue = self._pending and now - self._pending[0] >= _ARP_UNICAST_PERIOD_MS
             if state & kernel_routes.NUD_RESOLVED:
                 if not (is_overdue and state == kernel_routes.NUD_PROBE):
                     kernel_routes.set_neighbour_state(*self._entry, kernel_routes.NUD_STALE)
@@ -108,8 +112,15 @@ class ArpProbe:
         with suppress(OSError):
             if self._pending and kernel_routes.read_neighbour_state(*self._entry) == kernel_routes.NUD_REACHABLE:
                 responses, self._pending = self._pending[-1:], []
+                if self._may_be_reprobing:
+                    self._set_reprobing(False)
                 return responses
         return []
+
+    def _set_reprobing(self, is_on: bool) -> None:
+        self._may_be_reprobing = is_on
+        with suppress(OSError):
+            kernel_routes.set_broadcast_reprobing(*self._entry, is_on)
 
     def close(self) -> None:
         """Abandon the pending probe."""

@@ -6,6 +6,7 @@ import subprocess
 import time
 from contextlib import ExitStack, closing
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ from loadtests.nodes.servers import wait_until
 from workers.clusterer.lease.network_watch import RemoteProbe
 from workers.clusterer.lease.sockets import ArpProbe, DnsProbe, OptionsProbe, TcpProbe
 from workers.clusterer.lease.targets import find_route_to_phones, is_routed_through
+from workers.system import kernel_routes
 from workers.system.clocks import monotonic_ms
 from workers.system.kernel_routes import is_local_by_route
 from workers.udp.departed_address import has_address_departed
@@ -73,6 +75,35 @@ def test_rejection_by_icmp_is_a_response(network):
     route = find_route_to_phones(VIRTUAL_IP)
     with closing(TcpProbe(route.interface_index, ROUTER, 9, route.source_address)) as tcp:
         assert responds(tcp, 10)
+
+
+def list_entry_states(probe, route, seconds):
+    """Probe as the lease does, and return the states that the router's ARP entry has had."""
+    states, deadline = set(), time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        probe.send(monotonic_ms())
+        time.sleep(0.05)
+        assert not probe.collect()
+        states.add(kernel_routes.read_neighbour_state(route.interface_index, ROUTER))
+    return states
+
+
+@pytest.mark.parametrize("is_control", [False, True])
+def test_router_that_ignores_arp_stays_usable_and_is_found_at_a_new_mac_address(network, monkeypatch, is_control):
+    if is_control:
+        monkeypatch.setattr(kernel_routes, "set_broadcast_reprobing", lambda *_: None)
+    settings = Path("/proc/sys/net/ipv4/neigh/eth0")
+    (settings / "retrans_time_ms").write_text("100")  # ten times as fast as the default
+    (settings / "locktime").write_text("10")
+    route = find_route_to_phones(VIRTUAL_IP)
+    with closing(ArpProbe(route.interface_index, ROUTER)) as arp:
+        assert responds(arp, 10)
+        network.run_ip_command(PHONES_NAMESPACE, "link", "set", "br0", "arp", "off")
+        states = list_entry_states(arp, route, 2)
+        assert all(state & kernel_routes.NUD_RESOLVED for state in states) != is_control
+        network.run_ip_command(PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:99", "arp", "on")
+        assert responds(arp, 2)
+    assert (settings / "mcast_resolicit").read_text() == "0\n"
 
 
 def test_response_from_an_address_that_has_moved_to_this_machine_does_not_count(network):
