@@ -14,6 +14,8 @@ from typing import Final, Literal
 
 from pydantic import BaseModel, ConfigDict
 
+from workers.tables.runtime_dir import find_durable_path
+
 MAX_VERSIONS: Final = 50
 
 
@@ -108,4 +110,4 @@ def find_version_directory(runtime_dir: Path) -> Path:
     It is outside the configuration's directory, which may be a Git repository, and outside `runtime_dir`, where the
     server's user could plant code for `--undo`.
     """
-    return runtime_dir.with_name(f"{runtime_dir.name}-versions")
+    return find_durable_path(runtime_dir, runtime_dir.with_name(f"{runtime_dir.name}-versions"))

@@ -21,6 +21,7 @@ import orjson
 from proxy.cluster.lease.connectivity import Reach
 from workers.runtime.child import ChildProcessContext
 from workers.settings.replicated_data import CLUSTER_CONTENTS_SCRIPT_TABLES, REPLICATED_DATA_KINDS
+from workers.tables.runtime_dir import find_durable_path
 from workers.tables.shared_files import SHARED_FILE_SPECS
 
 _STATE_FILE_NAME: Final = "cluster.json"
@@ -104,7 +105,8 @@ def load_clusterer_state_file(process_context: ChildProcessContext, wall_time: i
     The state is then saved again with a higher epoch, the number that identifies this run of the
     process to its peers.
     """
-    file = process_context.config.node.runtime_dir / _STATE_FILE_NAME
+    runtime_dir = process_context.config.node.runtime_dir
+    file = find_durable_path(runtime_dir, runtime_dir / _STATE_FILE_NAME)  # maintenance lasts across a reboot
     saved = _read_state_file(file)
     epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster_state
     saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0

@@ -20,13 +20,37 @@ from workers.settings.sections import Config
 from workers.settings.toml_file import iter_strings, parse_config_toml, read_config_text
 from workers.settings.value_types import parse_remote_endpoint
 from workers.system.systemd_units import SystemdUnits
+from workers.tables.runtime_dir import VOLATILE_ROOT, find_durable_path
 
 
 def unreadable_file_warnings(config: Config) -> list[str]:
-    """Return a warning for each file that the server could not use, because of its user or of systemd's sandbox."""
+    """Return a warning for each file that the server could not use, because of its user or of systemd's sandbox.
+
+    The files that a reboot would delete get one too.
+    """
     read_files, written_files, sandbox = _list_read_files(config), _list_written_files(config), Sandbox(SystemdUnits())
     warnings = [*sandbox.find_warnings(read_files, written_files)] if sandbox.runs(config.path) else []
+    warnings += _find_volatile_file_warnings(config)
     return warnings + _find_permission_warnings(config.node.runtime_dir, read_files, written_files)
+
+
+def _find_volatile_file_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for what a reboot would delete with /run, and neither a peer nor the phones restore."""
+    databases = _list_databases(config) if config.needs_storage_process else []
+    for file in filter(None, (config.dialog.cdr_file, *databases)):
+        if file.is_relative_to(VOLATILE_ROOT):
+            yield f"{file} is in memory, so a reboot deletes it: move it to /var/lib/sipherd"
+    runtime_dir = config.node.runtime_dir
+    if not runtime_dir.is_relative_to(VOLATILE_ROOT):
+        return
+    is_clustered = config.cluster.is_clustering_enabled
+    if config.dialog.enabled and not is_clustered:
+        yield f"{runtime_dir} is in memory, and there is no peer, so a reboot loses the CDRs of calls in progress"
+    if is_clustered and find_durable_path(runtime_dir, runtime_dir / "any").is_relative_to(VOLATILE_ROOT):
+        yield (
+            f"{runtime_dir} is in memory, so a reboot ends maintenance and deletes the versions of `cluster apply`: "
+            "use /run/sipherd, and create /var/lib/sipherd for those"
+        )
 
 
 def sandboxed_database_warnings(config: Config, sandbox: Sandbox) -> list[str]:

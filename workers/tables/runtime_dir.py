@@ -23,6 +23,8 @@ HOURLY_STATS_FILE: Final = "hour.json"  # traffic of the last hour
 DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours
 TRACED_MESSAGES_FILE: Final = "messages.ring"  # traced messages for the status page
 WEBHOOK_OUTBOX_FILE: Final = "webhook.ring"  # events queued for `[webhook] url`
+VOLATILE_ROOT: Final = Path("/run")  # a tmpfs
+_DURABLE_ROOT: Final = Path("/var/lib")
 RUNTIME_DIR_LOCK_TIMEOUT_S: Final = 2.0  # time for a killed supervisor to exit
 # Its children hold the lock until they have exited too. On a busy machine that can take seconds,
 # above all for the validation process of a reload, which runs at idle priority.
@@ -47,6 +49,16 @@ def prepare_runtime_dir(directory: Path) -> None:
     except OSError as error:
         remedy = " Give this user access, or change [node] runtime_dir." if isinstance(error, PermissionError) else ""
         raise ShmError(f"{directory} is not writable: {error.strerror}.{remedy}") from None
+
+
+def find_durable_path(runtime_dir: Path, path: Path) -> Path:
+    """Return the place for a file that must survive a reboot. `path` is its usual one, in or beside `runtime_dir`.
+
+    For /run/NAME that is its counterpart in /var/lib, if /var/lib/NAME exists, as systemd's StateDirectory does. A file
+    that an earlier version has left in /run stays there.
+    """
+    has_counterpart = runtime_dir.parent == VOLATILE_ROOT and os.path.isdir(_DURABLE_ROOT / runtime_dir.name)
+    return _DURABLE_ROOT / path.relative_to(VOLATILE_ROOT) if has_counterpart and not os.path.exists(path) else path
 
 
 def lock_runtime_dir(directory: Path) -> int:
