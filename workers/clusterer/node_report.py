@@ -85,5 +85,9 @@ def find_address_problems(virtual_ips: Iterable[str], reports: Mapping[int, Node
             text = f"no reachable node has the virtual IP {address}: check keepalived or Pacemaker"
             yield ReadinessProblem(ProblemKind.VIRTUAL_IP, WHOLE_CLUSTER, text)
         elif len(holders) > 1:
-            text = f"nodes {' and '.join(holders)} have the virtual IP {address} (split brain): allow VRRP between them"
+            # Nodes that exchange reports also agree on the lease, so only one of them serves.
+            text = (
+                f"nodes {' and '.join(holders)} have the virtual IP {address}, which only the active one may have: "
+                "remove it from the static network configuration, and let only keepalived or Pacemaker assign it"
+            )
             yield ReadinessProblem(ProblemKind.VIRTUAL_IP, WHOLE_CLUSTER, text)

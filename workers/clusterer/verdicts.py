@@ -45,9 +45,10 @@ class VerdictPublisher:
         self._tag_change_count = state.sharing_tag_change_count()
         has_traffic = self._traffic.has_new_messages()
         links = [link for cluster in self._topology.clusters.values() for link in cluster.link_by_peer.values()]
+        awaits_traffic = any(each.awaits_traffic(now) for each in self._leases.values())
         node_situation = Situation(
             is_active=True,
-            is_connected=self._is_anycast_node_connected(now, has_traffic),
+            is_connected=self._is_anycast_node_connected(now, has_traffic) and not awaits_traffic,
             reaches_peer=any(link.next_hop_node_id for link in links),
             is_waiting_for_peer=state.peer_sync_state() != PEERS_IN_SYNC,
             shares_address=self._context.config.cluster.anycast,
@@ -61,7 +62,9 @@ class VerdictPublisher:
             is_active = tag == _NO_TAG or state.is_sharing_tag_active_here(tag.encode())
             situation = node_situation._replace(is_active=is_active)
             if lease := self._leases.get(tag):
-                situation = situation._replace(is_connected=not lease.seen.connectivity.is_lost)
+                situation = situation._replace(
+                    is_connected=not (lease.seen.connectivity.is_lost or lease.awaits_traffic(now))
+                )
             verdict = tracker.update(now, situation)
             write_verdict(state, tag, PublishedVerdict(verdict, wall_ms - (now - tracker.serving_since)))
 

@@ -43,10 +43,10 @@ class Connectivity:
         self.unconnected_at = now  # the latest time at which `reach` was NONE
         self.lost_at = NEVER  # the latest time at which `is_lost` was True
         self.is_lost = False
+        self.traffic_at = NEVER  # when a SIP message has last arrived
         self.probes = {Reach.LINK: ProbeHistory(), Reach.ROUND_TRIP: ProbeHistory()}
         self._started_at = now  # of the wait for round trips
         self._has_accepted_silence = False
-        self._traffic_at = NEVER
         self._check_wanted_after = NEVER
 
     # -- Events ------------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ class Connectivity:
 
     def on_traffic(self, now: int) -> None:
         """Record that SIP messages have arrived, which shows that this host's firewall lets packets in."""
-        self._traffic_at = now
+        self.traffic_at = now
         self.accept_silence(now)
 
     def update(self, now: int) -> None:
@@ -118,28 +118,28 @@ class Connectivity:
 
     def has_traffic(self, now: int) -> bool:
         """Return True if the link works and SIP messages arrive, which together are as good as a round trip."""
-        return self.has_link(now) and now - self._traffic_at < _RATE_LIMIT_WAIT_MS
+        return self.has_link(now) and now - self.traffic_at < _RATE_LIMIT_WAIT_MS
 
     def has_only_link(self, now: int) -> bool:
         """Return True if this node relies on ARP alone, and no SIP message has arrived for several seconds."""
-        return self.expected == self.reach == Reach.LINK and now - self._traffic_at >= _NO_TRAFFIC_MS
+        return self.expected == self.reach == Reach.LINK and now - self.traffic_at >= _NO_TRAFFIC_MS
 
     def has_traffic_ceased(self, since: int, now: int) -> bool:
         """Return True if SIP messages have arrived after `since`, but no longer make up for an expected round trip."""
-        return self.expected is Reach.ROUND_TRIP and since < self._traffic_at <= now - _RATE_LIMIT_WAIT_MS
+        return self.expected is Reach.ROUND_TRIP and since < self.traffic_at <= now - _RATE_LIMIT_WAIT_MS
 
     @property
     def needs_more_targets(self) -> bool:
         """True if the latest round has lacked the expected response, and no traffic has made up for it."""
         link = self.probes[Reach.LINK]
-        has_traffic = not link.pending_count and self._traffic_at >= link.sent_at
+        has_traffic = not link.pending_count and self.traffic_at >= link.sent_at
         return bool(self.expected) and self.probes[self.expected].pending_count > 0 and not has_traffic
 
     def is_confirmed_since(self, time: int) -> bool:
         """Return True if a probe that was sent at or after `time` has had the expected response, or a better one."""
         if not self.expected:
             return True
-        traffic_at = min(self._traffic_at, self.probes[Reach.LINK].confirmed_at)
+        traffic_at = min(self.traffic_at, self.probes[Reach.LINK].confirmed_at)
         response_at = max(history.confirmed_at for kind, history in self.probes.items() if kind >= self.expected)
         return max(response_at, traffic_at) >= time
 

@@ -213,9 +213,24 @@ class Lease:
                 Condition.TRIAL_PASSED: self._has_passed_trial(now),
                 Condition.TRIAL_OVER: self._is_trial_over(now),
             }
-        is_true[Condition.CUT_OFF] = is_cut_off
+        is_true[Condition.CUT_OFF] = is_cut_off and not self._may_outlast_outage(now)
         is_true[Condition.ELECTED] = not self.is_held and self._is_elected(now)
         return {condition for condition in is_true if is_true[condition]}
+
+    def _may_outlast_outage(self, now: int) -> bool:
+        """Return True for a holder that had lost its peers before its connection, so that none is about to take over.
+
+        It still gives up after a while without any packet. If it can only send, its VRRP advertisements would keep the
+        address from a peer that boots.
+        """
+        connectivity = self.seen.connectivity
+        alone_since = max((peer.received_at for peer in self.seen.peers), default=NEVER)
+        if self.state is not State.HOLDER or not connectivity.is_confirmed_since(alone_since + STANDBY_LISTENING_MS):
+            return False
+        if now >= connectivity.unconnected_at + STANDBY_LISTENING_MS:
+            return False  # the router responds to ARP, so it has not paused
+        since = now - _TRIAL_DELAY_MS
+        return connectivity.is_confirmed_since(since) or connectivity.traffic_at >= since
 
     def _is_forced(self, now: int) -> bool:
         return now < self._forced_at + _FORCE_MS

@@ -9,8 +9,7 @@ from typing import Final
 from proxy.cluster.lease.timing import NEVER, PROBE_TIMEOUT_MS
 
 _MISSED_PROBES_FOR_LOSS: Final = 4
-_MAX_PENDING_PROBES: Final = 32
-_MAX_GAPS: Final = 32
+_MAX_HISTORY: Final = 32  # of pending probes, and of gaps
 
 
 class ProbeHistory:
@@ -23,7 +22,7 @@ class ProbeHistory:
         self.sent_at = NEVER  # the latest probe
         self.confirmed_at = NEVER  # the latest probe that has had a response
         self._pending: list[int] = []  # the first and the latest probes since then
-        self._gap_times: deque[int] = deque(maxlen=_MAX_GAPS)
+        self._gap_times: deque[int] = deque(maxlen=_MAX_HISTORY)
 
     @property
     def pending_count(self) -> int:
@@ -44,7 +43,7 @@ class ProbeHistory:
         """Record that a probe has been sent."""
         self.sent_at = now
         self._pending.append(now)
-        del self._pending[1:-_MAX_PENDING_PROBES]
+        del self._pending[1:-_MAX_HISTORY]
 
     def on_response(self, sent_at: int) -> None:
         """Record the response to a request that was sent at `sent_at`."""

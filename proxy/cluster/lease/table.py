@@ -23,7 +23,7 @@ class Condition(StrEnum):
 
     MUST_WAIT = "must wait"  # there is a `Reason`
     FREE = "free"  # there is none, and the node is not cut off
-    CUT_OFF = "cut off"  # no peer responds, and neither does any other machine that responded before
+    CUT_OFF = "cut off"  # its peers and the other machines that responded before have fallen silent
     ELECTED = "elected"  # it has the virtual IP, and each peer has agreed or is silent
     TRIAL_DUE = "trial due"  # it is cut off, and no node has seemed to serve for seconds
     TRIAL_PASSED = "trial passed"  # with the virtual IP, it gets responses or the phones' messages

@@ -35,6 +35,11 @@ _OPTIONS: Final = (
 )
 
 
+def send_command(node: SimulatedNode, name: str, **arguments: object) -> None:
+    request = orjson.dumps({"number": 1, "name": name, "arguments": arguments})
+    node.send_to_clusterer(bytes((InternalMessage.CLUSTER_COMMAND,)) + request)
+
+
 class Pair:
     """Two idle nodes under keepalived, of which `first` serves at the beginning."""
 
@@ -67,10 +72,6 @@ class Pair:
         before = read_state()
         self.wait(seconds)
         assert read_state() == before, f"something has changed before {self.network.scheduler.now:.2f} s"
-
-    def command(self, node: SimulatedNode, name: str, **arguments: object) -> None:
-        request = orjson.dumps({"number": 1, "name": name, "arguments": arguments})
-        node.send_to_clusterer(bytes((InternalMessage.CLUSTER_COMMAND,)) + request)
 
     def reboot(self, node: SimulatedNode) -> None:
         node.kill()
@@ -220,7 +221,7 @@ def nothing_responds_but_the_phones(pair: Pair) -> None:
     pair.network.do_gateways_respond = False
     if pair.scenario.has_witness:
         pair.wait(3)
-        pair.command(pair.second, "activate", tag="vip")
+        send_command(pair.second, "activate", tag="vip")
         pair.expect(pair.second, 1)
     else:
         pair.network.send_keepalives()
@@ -249,6 +250,40 @@ def last_node_closes_its_firewall(pair: Pair) -> None:
         pair.network.close_host_firewall(pair.first)
         pair.second.start()
         pair.expect(pair.second, 15)
+
+
+def last_node_outlasts_a_pause_of_its_router(pair: Pair) -> None:
+    """The false alarm. While requests still arrive, the router may ignore the probes for any time."""
+    _leave_holder_alone(pair)
+    for seconds in (3, 6):
+        pair.network.is_router_up = False
+        pair.expect_no_change(seconds)
+        pair.network.is_router_up = True
+        pair.expect_no_change(3)
+    pair.network.is_router_up = False
+    _send_requests(pair, range(200, 500))
+    pair.expect(pair.first)
+
+
+def last_node_goes_deaf(pair: Pair) -> None:
+    """The fault that looks the same: its VRRP advertisements still leave, and a peer boots."""
+    if pair.scenario.router_probes:
+        _leave_holder_alone(pair)
+        pair.network.set_links(pair.first, 1, 0)
+        pair.second.start()
+        pair.expect(pair.second, 15)
+
+
+def address_is_configured_on_both_nodes(pair: Pair) -> None:
+    """The lease keeps the standby from serving, so that is no split brain."""
+    pair.wait(3)
+    assert not pair.has_problem("static"), "a false alarm"
+    pair.keepalived[pair.second].is_running = False
+    pair.network.set_address(pair.second, True)
+    pair.wait(5)
+    pair.expect(pair.first)
+    assert pair.has_problem("static network configuration"), "the cause is not named"
+    assert not any(map(pair.has_problem, ("split brain", "VRRP"))), "the advice is wrong"
 
 
 def last_node_has_no_traffic(pair: Pair) -> None:
@@ -312,15 +347,30 @@ def last_holder_returns_without_its_router(pair: Pair) -> None:
 
 def handover(pair: Pair) -> None:
     for holder, successor in ((pair.first, pair.second), (pair.second, pair.first)):
-        pair.command(holder, "hand_over")
+        send_command(holder, "hand_over")
         pair.expect(successor, 0.6)
         assert pair.network.address_changes[-1] - pair.network.address_changes[-2] < 0.2
         pair.expect_no_change(1)
 
 
+def takeover_awaits_traffic(pair: Pair) -> None:
+    """On an ordinary network the standby's probes end the wait at once. If nothing ever arrives, it lasts a minute."""
+
+    def read_verdict_after(seconds: float, node: SimulatedNode) -> Verdict:
+        pair.wait(seconds)
+        return read_verdict(node.tables.cluster_state, b"").verdict
+
+    send_command(pair.first, "hand_over")
+    assert read_verdict_after(1.2, pair.second) is Verdict.SOLE, "a false alarm"
+    pair.network.cloud_delay_s = 100
+    send_command(pair.second, "hand_over")
+    assert read_verdict_after(55, pair.first) is Verdict.ISOLATED, "the node does not wait"
+    assert read_verdict_after(7, pair.first) is Verdict.SOLE, "the wait does not end"
+
+
 def handover_to_stopped_keepalived(pair: Pair) -> None:
     pair.keepalived[pair.second].is_running = False
-    pair.command(pair.first, "hand_over")
+    send_command(pair.first, "hand_over")
     pair.wait(1)
     pair.expect(pair.first, 5.5)
 
@@ -344,26 +394,26 @@ def lossy_link(pair: Pair) -> None:
 
 
 def maintenance(pair: Pair) -> None:
-    pair.command(pair.first, "maintenance", status=True)
+    send_command(pair.first, "maintenance", status=True)
     pair.expect(pair.second, 0.6)
     pair.reboot(pair.first)
     pair.second.kill()
     pair.wait(4)
     pair.expect(None)
-    pair.command(pair.first, "maintenance", status=False)
+    send_command(pair.first, "maintenance", status=False)
     pair.expect(pair.first, 1)
 
 
 def outage_is_reported(pair: Pair) -> None:
     read_outages = partial(pair.read_outages, pair.second)
-    pair.command(pair.second, "maintenance", status=True)
+    send_command(pair.second, "maintenance", status=True)
     pair.wait(7)
     assert read_outages() == []
     pair.first.kill()
     pair.wait(7)
     remedy = "run `sipherd cluster maintenance off`"
     assert read_outages() == [f"no node serves 192.0.2.100: this node is in maintenance; {remedy}"], read_outages()
-    pair.command(pair.second, "maintenance", status=False)
+    send_command(pair.second, "maintenance", status=False)
     pair.expect(pair.second, 1)
     assert read_outages() == []
 
@@ -418,7 +468,7 @@ def sip_port_is_blocked(pair: Pair) -> None:
 def maintenance_of_the_last_node(pair: Pair) -> None:
     pair.second.kill()
     pair.wait(1)
-    pair.command(pair.first, "maintenance", status=True)
+    send_command(pair.first, "maintenance", status=True)
     pair.expect_no_change(2)
     pair.second.start()
     pair.expect(pair.second, 2)
@@ -452,6 +502,8 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(lossy_link, maintenance, maintenance_of_the_last_node, anycast_router),
         *(default_route_is_lost, only_the_router_is_cut_off, sip_port_is_blocked),
         *(last_node_closes_its_firewall, last_node_has_no_traffic, last_node_loses_its_gateways),
+        *(last_node_outlasts_a_pause_of_its_router, last_node_goes_deaf, address_is_configured_on_both_nodes),
+        takeover_awaits_traffic,
     )
 }
 

@@ -56,6 +56,7 @@ class Network:
         self.is_router_up = self.do_gateways_respond = True
         self.has_office_network = False  # it has the default route and the cluster link
         self.witness_delay_s = 0.0
+        self.cloud_delay_s = 0.0  # of a cloud's API; until it has moved the virtual IP, the new node cannot use it
         self.arp_times: dict[int, list[float]] = defaultdict(list)  # when each node has sent an ARP packet
         self._router_responded_at: dict[tuple[int, str], float] = {}
         self.relays = {host: SimulatedRelay(host, self._send_rtp, machine.time) for host in NODE_IPS.values()}
@@ -120,8 +121,17 @@ class Network:
         link = self.public_links[node.number]
         self.arp_times[node.number].append(self.scheduler.now)
         if self.routes != [node] and (link.is_host_firewall or self._passes(link.outgoing)):
-            self.trace(f"* traffic goes to node {node.number}")
-            self.routes = [node]
+            if self.cloud_delay_s:
+                self.scheduler.call_later(self.cloud_delay_s, self._route_to, node)
+            else:
+                self._route_to(node)
+
+    def _route_to(self, node: SimulatedNode) -> None:
+        self.trace(f"* traffic goes to node {node.number}")
+        self.routes = [node]
+
+    def _can_use_address(self, node: SimulatedNode) -> bool:
+        return node.has_address and (node in self.routes or not self.cloud_delay_s)
 
     def _passes(self, share: float) -> bool:
         return share >= 1 or (share > 0 and self.random.random() < share)
@@ -155,7 +165,7 @@ class Network:
 
     def _send_address_probe(self, node: SimulatedNode, data: bytes) -> None:
         peer = self._peer_of(node)
-        if peer.has_address and self.passes_between(node, peer):
+        if self._can_use_address(peer) and self.passes_between(node, peer):
             peer.receive_datagram(to_sockaddr((NODE_IPS[node.number], _PROBE_PORT)), data)
 
     def send_frame(self, sender: SimulatedNode, peer: int, frame: bytes) -> None:
@@ -237,7 +247,7 @@ class Network:
         elif (agent := self.traffic.agents.get(address)) is None:
             node.errors.append(f"sent to the unknown address {address}: {data[:60]!r}")
         else:
-            arrives = node.has_address and self._passes(self.public_links[node.number].outgoing)
+            arrives = self._can_use_address(node) and self._passes(self.public_links[node.number].outgoing)
             self._record_datagram(node, agent, "gets", data, arrives)
             if arrives:
                 self.scheduler.call_later(LATENCY_S, self._deliver_to_agent, agent, data)

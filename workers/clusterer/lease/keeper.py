@@ -10,7 +10,13 @@ from proxy.cluster.lease.messages import LeaseMessage
 from proxy.cluster.lease.table import State
 from proxy.cluster.lease.timing import LEASE_MS, NEVER, RENEWAL_INTERVAL_MS
 from proxy.cluster.lease.voters import WitnessRequest
-from proxy.limits.counters import DATAGRAMS_HELD_WITHOUT_LEASE, REQUESTS_RECEIVED, RESPONSES_RECEIVED
+from proxy.limits.counters import (
+    DATAGRAMS_HELD_WITHOUT_LEASE,
+    KEEPALIVES_RECEIVED,
+    REQUESTS_RECEIVED,
+    RESPONSES_RECEIVED,
+    STUN_REQUESTS_RECEIVED,
+)
 from proxy.shm.node_health import NO_ROUTER_KEY, publish_health_value
 from workers.clusterer.lease import targets
 from workers.clusterer.lease.exchange import LeaseExchange
@@ -36,6 +42,7 @@ class LeaseKeeper:
         self._networks: dict[IpAddress, NetworkWatch] = {}  # by virtual IP; those on one interface share theirs
         self._handled_traffic = TrafficSensor(self._context, REQUESTS_RECEIVED, RESPONSES_RECEIVED)
         self._fenced_traffic = TrafficSensor(self._context, DATAGRAMS_HELD_WITHOUT_LEASE)
+        self._keepalives = TrafficSensor(self._context, KEEPALIVES_RECEIVED, STUN_REQUESTS_RECEIVED)
         self._witness_url: str | None = None
         self._witness_requests: dict[str, WitnessRequest] = {}
         self._witness_asked_at = NEVER
@@ -113,7 +120,10 @@ class LeaseKeeper:
     def _note_traffic(self, now: int) -> None:
         """Pass on that SIP messages have arrived. Without the lease, those for a virtual IP get no further."""
         has_handled, has_fenced = self._handled_traffic.has_new_messages(), self._fenced_traffic.has_new_messages()
+        has_keepalives = self._keepalives.has_new_messages()  # also the standby's probes
         for each in self.leases.values():
+            if has_handled or has_keepalives:
+                each.on_arrival()
             if has_handled and each.lease.is_active:
                 each.seen.connectivity.on_traffic(now)
             elif has_fenced and each.lease.state is State.TRYING and each.seen.has_address:

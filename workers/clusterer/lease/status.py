@@ -86,7 +86,8 @@ def find_lease_faults(keeper: LeaseKeeper, now: int) -> Iterator[NodeFault]:
         yield NodeFault(ProblemKind.WITNESS, f"the witness does not respond: {keeper.witness.error or 'timeout'}")
     for each in leases:
         if each.seen.has_address and each.lease.find_holder(now) not in (0, each.seen.node):
-            text = f"the virtual IP {each.address} is assigned without the lease: check sipherd-health.service"
+            advice = "if keepalived has assigned it, check sipherd-health.service; otherwise remove it"
+            text = f"the virtual IP {each.address} is assigned without the lease: {advice}"
             yield NodeFault(ProblemKind.LEASE, text)
         if _has_address_fallen_silent(each, now):
             holder = each.lease.find_holder(now)

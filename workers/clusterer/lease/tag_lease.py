@@ -73,6 +73,7 @@ class TagLease:
         self._is_served_without_lease = is_local_by_route(self.address)  # it is never assigned, and has no fence
         self._alone_at = NEVER
         self._contested_since = NEVER
+        self._taken_over_at = NEVER  # from a peer, while nothing has arrived since
 
     def update(self, now: int, wall_ms: int, has_address: bool) -> bool:
         """Update the lease and the tag. Return True if the tag or the right to its address has changed."""
@@ -95,11 +96,24 @@ class TagLease:
             self._log.notice("lease acquired", tag=self.name)
             lease.epoch = self.cluster.activate_sharing_tag(self.name, now, wall_ms)
             self._contested_since = NEVER
+            if seen.can_probe_address and seen.find_last_sign_of_holder() != NEVER:
+                self._taken_over_at = now
             if seen.is_alone(now):
                 self.cluster.lone_takeover_at = now
         self._postpone_outage(now)
         self.rank = self._find_rank(now)
         return before != (self.cluster.sharing_tags.get(self.name), self.rank)
+
+    def on_arrival(self) -> None:
+        """Record that a SIP message, a keepalive or a response to a probe from the virtual IP has arrived."""
+        self._taken_over_at = NEVER
+
+    def awaits_traffic(self, now: int) -> bool:
+        """Return True after a takeover, while the network may not have moved the virtual IP here yet.
+
+        A cloud's API needs seconds for that, and neither the peer's vote nor the witness shows it.
+        """
+        return self.lease.is_held and now < self._taken_over_at + _FIRST_OUTAGE_AFTER_MS
 
     def _postpone_outage(self, now: int) -> None:
         seen = self.seen
@@ -113,6 +127,8 @@ class TagLease:
     def _weigh_evidence(self, now: int) -> None:
         """Note what shows that the phones' traffic comes to this node, other than that traffic itself."""
         seen = self.seen
+        if self.network.address_confirmed_at == now:
+            self.on_arrival()
         is_key_owner = seen.witness.find_owner(now) == seen.node and seen.connectivity.has_link(now)
         if is_key_owner or self.network.address_confirmed_at == now:
             self.verdict.on_evidence(now)

@@ -70,6 +70,8 @@ from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher,
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
+from proxy.transaction.layer import TransactionLayer
+from proxy.transaction.states import TransactionState
 
 STATE_EARLY: Final = int(DialogState.EARLY)
 # this long after the ring timeout, the caller is assumed to have given up
@@ -112,6 +114,13 @@ def resume_stored_request(
     outcome, remaining_s = request.outcome, max(ring_deadline - worker.wall, MIN_RESPONSE_TIMEOUT_S)
     if ring_deadline and outcome and outcome.fork and remaining_s < outcome.timeout:
         outcome.set_timeout(outcome.fork, remaining_s, worker.now)
+
+
+def _retransmit_pending_requests(layer: TransactionLayer) -> None:
+    """Send the requests without a response again after an outage. Their next retransmission may be 16 s away."""
+    for client in layer.client_transactions.all_entries():
+        if client.state < TransactionState.PROCEEDING and not client.address.transport:
+            layer.send_stateless(client.datagram, client.address, client.listener)
 
 
 class CallSetupFailover:
@@ -305,6 +314,7 @@ class CallSetupFailover:
             if now - self.network_outage_started_at >= _LONG_OUTAGE_THRESHOLD_S:
                 self.peer_resync_deadline = now + _MAX_PEER_RESYNC_WAIT_S
                 self.outage_ended_at_unix_ms = self.worker.wall_ms - _OUTAGE_END_BACKDATING_MS
+                _retransmit_pending_requests(self.worker.transaction_layer)
             self.network_outage_started_at = inf
         if had_lost_peer and not self.has_lost_peer:
             self._scan_for_deferred_messages()
