@@ -302,7 +302,8 @@ class Request(RequestEditor):
     ) -> list[Gateway]:
         """Return the usable members of a set, in the order in which `relay_to` would try them.
 
-        Use it if the policy must run between the attempts. No channel is reserved yet.
+        No channel is reserved yet. A loop that relays to each gateway loses the failover rules of `relay_to`, so
+        change the request for each gateway in `on_branch` instead.
 
         Args:
             gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
@@ -318,10 +319,8 @@ class Request(RequestEditor):
             ValueError: There is no such set, or `skip` is unknown.
 
         Example:
-            for gateway in request.select_gateways("carriers"):
-                request.change_from(user=gateway.attrs)
-                if (await request.relay_to(gateway)).status < 500:
-                    break
+            names = [gateway.name for gateway in request.select_gateways("carriers")]
+            request.log("carriers in use", names=names)
         """
         encoded_key = None if key is None else encode_text(key)
         selection = select_gateways(self._request, gateways, encoded_key, resource, turn, skip)
