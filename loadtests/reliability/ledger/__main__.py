@@ -4,14 +4,16 @@ the nodes' CDRs with what the parties observed.
     python -m loadtests.reliability.ledger [--faults move,kill] [--seconds 8] [--keepalived [--witness]]
 
 Two real servers run the set-up of docs/provider.md in network namespaces (requires root). Phones
-and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden and transferred
-calls, and send RTP through an rtpengine on each node. At the end, what they saw is compared with both
-nodes' CDRs, dialogs and call counts. A call may be silent only just after the loss of a relay.
+and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden, transferred and
+forwarded calls, and send RTP through an rtpengine on each node. At the end, what they saw is compared
+with both nodes' CDRs, dialogs and call counts. A call may be silent only just after the loss of a relay.
 
 Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), pause
 (all processes stop for two seconds), restart (without a failover), reload (many in a row), drain
 (graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain),
 spool (unwritable CDR file), relay-restart, relay-crash and relay-cut (only its control link fails).
+The fault database (all queries of users fail) is no default, because the users must have been preloaded,
+which takes some 400 calls: `--faults calm,calm,calm,database --seconds 15 --rate 10`.
 A call may fail only in a split brain without a witness, or if it changed in the last
 moment before its node was cut off. The report counts those calls as "excused": they do not fail the
 test, unless their CDR is wrong. "harmed" lists every call that went wrong with the faults that it met, and
@@ -19,7 +21,8 @@ test, unless their CDR is wrong. "harmed" lists every call that went wrong with 
 
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
-cluster, and then completes a rolling upgrade. Version 1.0.0 needs `--relays none`.
+cluster, and then completes a rolling upgrade. The nodes then run the basic provider policy, and no call is
+forwarded. Version 1.0.0 needs `--relays none`.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
@@ -43,6 +46,7 @@ from loadtests.reliability.ledger import audit, harm
 from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
+from loadtests.reliability.ledger.traffic import ALL_SCENARIOS
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _DEFAULT_FAULTS: Final = (
@@ -59,6 +63,7 @@ _INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], No
     "reload": ActiveStandbyPair.inject_reloads,
     "drain": ActiveStandbyPair.inject_graceful_shutdown,
     "spool": ActiveStandbyPair.inject_unwritable_cdr_file,
+    "database": ActiveStandbyPair.inject_database_outage,
     "wipe": ActiveStandbyPair.inject_disk_wipe,
     "isolate": ActiveStandbyPair.inject_node_isolation,
     "split": ActiveStandbyPair.inject_split_brain,
@@ -88,7 +93,8 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         for name in names:
             inject_fault(pair, name, args.seconds)
 
-    return run_calls(args, directory, inject, len(names) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S))
+    longest_s = len(names) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
+    return run_calls(args, directory, inject, longest_s, has_forwards=not args.first)
 
 
 def run_calls(
@@ -97,6 +103,7 @@ def run_calls(
     inject: Callable[[ActiveStandbyPair], None],
     longest_s: float,
     pair_class: type[ActiveStandbyPair] = ActiveStandbyPair,
+    has_forwards: bool = False,
 ) -> tuple[LoadTestJsonReport, bool]:
     """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether it passed."""
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
@@ -108,6 +115,8 @@ def run_calls(
     ):
         if args.witness:
             pair.add_witness()
+        if has_forwards:
+            pair.has_forwards, agent_network.traffic.default_scenarios = True, [*ALL_SCENARIOS]
         for node in pair.nodes:
             node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import shutil
+import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -166,6 +168,7 @@ class ActiveStandbyPair:
         self.network, self._directory = network, directory
         self._uses_keepalived = uses_keepalived
         self.witness: RedisServer | None = None
+        self.has_forwards = False  # whether `start` also adds users who forward their calls
         # in monotonic time: when replication was cut, and when both nodes received traffic
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
@@ -200,7 +203,7 @@ class ActiveStandbyPair:
     def start(self, users: int) -> None:
         """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
         self.configure()
-        setup.add_users(self.active_node.database_url, users)
+        setup.add_users(self.active_node.database_url, users, self.has_forwards)
         for node in self.nodes:
             self._boot(node)
         if not self._uses_keepalived:
@@ -373,6 +376,17 @@ class ActiveStandbyPair:
             raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
         time.sleep(seconds)
         file.rmdir()
+
+    def inject_database_outage(self, seconds: float) -> None:
+        """Let every query of the users fail on both nodes for `seconds`."""
+        self._rename_table("subscriber", "away")
+        time.sleep(seconds)
+        self._rename_table("away", "subscriber")
+
+    def _rename_table(self, name: str, new_name: str) -> None:
+        for node in self.nodes:
+            with closing(sqlite3.connect(node.database_url.removeprefix("sqlite:///"))) as database:
+                database.execute(f"ALTER TABLE {name} RENAME TO {new_name}")
 
     def inject_relay_restart(self, seconds: float) -> None:
         """Restart the active node's rtpengine, which loses its sessions."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Final
+
+import sqlalchemy
 
 from loadtests.nodes.tutorial import (
     add_anchoring,
@@ -14,11 +17,13 @@ from loadtests.nodes.tutorial import (
 )
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from loadtests.reliability.ledger.traffic import (
+    FORWARDING_PREFIXES,
     GATEWAY_IP_BY_ROLE,
     HIDE_TOPOLOGY_HEADER,
     PHONES_IP,
     SUBSCRIBER_PREFIX,
     VIRTUAL_IP,
+    settings_of_user,
 )
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import build_password_update, write_users
@@ -77,8 +82,12 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     )
 
 
-def add_users(database_url: str, count: int) -> None:
-    """Add subscribers for the first `count` phone numbers that the test calls use."""
-    names = [f"{SUBSCRIBER_PREFIX}{serial:05}" for serial in range(1, count + 1)]
+def add_users(database_url: str, count: int, has_forwards: bool = False) -> None:
+    """Add subscribers for the first `count` phone numbers that the test calls use, also as users who forward."""
+    prefixes = (SUBSCRIBER_PREFIX, *FORWARDING_PREFIXES * has_forwards)
+    names = [f"{prefix}{serial:05}" for prefix in prefixes for serial in range(1, count + 1)]
     users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
     run_in_db_transaction(database_url, lambda db: [user.value for user in write_users(db, users, False)])
+    if rows := [{"name": name, "settings": json.dumps(each)} for name in names if (each := settings_of_user(name))]:
+        update = sqlalchemy.text("UPDATE subscriber SET settings = :settings WHERE username = :name")
+        run_in_db_transaction(database_url, lambda db: db.execute(update, rows).rowcount)
