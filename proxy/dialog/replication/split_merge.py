@@ -168,6 +168,19 @@ def _with_bye(record: bytes, leg: int, bye_ms: int, reason: int) -> bytes:
     return bytes(draft)
 
 
+def lacks_number_of_gateway(record: bytes) -> bool:
+    """Return True if a gateway has answered a call, but this node does not know which number it was sent."""
+    if read_optional_field_value(record, CALLED_NUMBER_FIELD) or not read_optional_field_value(
+        record, GATEWAYS_TRIED_FIELD
+    ):
+        return False
+    return any(
+        get_u64(record, leg + layout.LEG_ANSWERED_MS_OFFSET)
+        and record[leg + layout.LEG_FLAGS_OFFSET] & layout.LEG_FLAG_GATEWAY
+        for leg in map(leg_offset_at, range(record[layout.LEG_COUNT_OFFSET]))
+    )
+
+
 def with_missed_forward(winner: bytes, loser: bytes) -> bytes:
     """Return the answered record `winner` with the payer of a forward that only the node of `loser` knows.
 

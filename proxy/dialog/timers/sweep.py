@@ -33,6 +33,7 @@ from proxy.dialog.replication.deferred_messages import (
 from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.replication.replica_merge import is_dialog_tombstone
+from proxy.dialog.replication.split_merge import lacks_number_of_gateway
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
@@ -183,19 +184,21 @@ class DialogSweep:
     def _must_delay_cdr_for_peer(self, encoded_dialog: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may know more about the call.
 
-        The CDR waits in four cases:
+        The CDR waits in five cases:
 
         - The call's answer or end was inferred, not seen in a SIP message.
         - The call has failed, but a peer may still record it as ringing. That peer could yet
           receive a retransmission of the failure response.
         - A split brain was seen, so the peer has been handling calls too.
         - Several callees have rung, and one of them may have answered while the peer had the virtual IP.
+        - A gateway has answered a branch that only the peer knows, which may be a forward at a user's expense.
         """
         is_uncertain = self._has_seen_split_brain or is_answer_or_hang_up_inferred(encoded_dialog)
         if not is_uncertain and self._sweeps_since_peer_sync < _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
             is_uncertain = self._peer_sync_times.may_peer_consider_call_ringing(
                 encoded_dialog, self.dialog_tracker.store.rules
             ) or self._may_peer_have_other_answer(encoded_dialog)
+            is_uncertain = is_uncertain or lacks_number_of_gateway(encoded_dialog)
         is_finalized = get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         return is_uncertain and not is_finalized and self.is_waiting_for_peers
 

@@ -1,0 +1,29 @@
+"""Two simulated nodes with the tutorial's policy bill each forwarded call to the right user, whatever fails."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+import pytest
+
+from loadtests.nodes.warm_start import ForkServerClient
+from tests.support.sizes import sized
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        f"0-{sized(3, full=99)} --kinds=forwards",
+        f"0-{sized(1, full=49)} --kinds=all --short",
+        # One node forwards a call during a split, and the other receives the carrier's answer.
+        "66 68 82 --kinds=forwards",
+    ],
+)
+def test_ledger_agrees_with_the_nodes(arguments):
+    program = "from tests.simulation.nodes.__main__ import main\nraise SystemExit(main())"
+    with closing(ForkServerClient({"PYTHONHASHSEED": "0"})) as fork_server:
+        result = fork_server.run(["-c", program, *arguments.split()])
+    assert result.returncode == 0, result.stdout + result.stderr
+    totals = json.loads(result.stdout)
+    assert totals["calls"] >= 4 * totals["seeds"]
