@@ -327,7 +327,8 @@ class StorageProcess:
             self.sql_only_registrar.delete_expired_contacts(now)
         self.database_set.poll_remote_changes(now)
         self.virtual_ip_takeover_watcher.tick(now)
-        self.gateway_loader.start_load_if_due(now)
+        if not self.provisioning_replicator.is_copying_routes(now):
+            self.gateway_loader.start_load_if_due(now)
         self.policy_table_checker.tick(now)
         if (
             self.required_table_checker.tick(now, self.query_handler.schema_errors)

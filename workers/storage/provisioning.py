@@ -54,6 +54,7 @@ BROADCAST_NODE_ID: Final = 0
 LOCAL_CHANGE_NOTICE: Final = 0  # in place of a peer's ID: a request waits until the peers have its rows
 # Every batch from a peer changes the database, so each scan would find the tables worth reading.
 _SCAN_DELAY_WHILE_COPYING_S: Final = 10.0
+_MAX_ROUTE_COPY_S: Final = 120.0  # after this, the peer may be gone, and routes are loaded as they are
 _BULK_CHANGE_RECORDS: Final = 200
 # While a peer copies a bulk change from this node, asking it for the same buckets would only slow both down.
 _SYNC_DELAY_DURING_BULK_COPY_S: Final = 1.0
@@ -110,6 +111,10 @@ class ProvisioningReplicator:
             return all(is_compared)
         self._main_compared_at = min(self._main_compared_at, time.monotonic())
         return time.monotonic() >= self._main_compared_at + _ADDED_GROUP_WAIT_S
+
+    def is_copying_routes(self, now: float) -> bool:
+        """Return True while the gateway tables hold only a part of a peer's change, so that they must not be loaded."""
+        return any(now < each.copies_routes_until for each in self._sync_threads)
 
     def on_peer_message(self, query: StorageQuery) -> None:
         """Queue a peer's provisioning replication message for the replication thread of its tables.
@@ -182,6 +187,7 @@ class ProvisioningSyncThread:
         self.failure_reason = ""  # for the health check; the main loop reads it
         # with a peer, since the start or the creation of a table
         self.has_caught_up_with_peer = False
+        self.copies_routes_until = 0.0  # the main loop reads it
         self._last_error = ""  # what has interrupted replication since it last caught up
 
     def run(self) -> None:
@@ -328,6 +334,7 @@ class ProvisioningSyncThread:
             self._row_replication_state.clear_record_errors()
             self.has_caught_up_with_peer, self._last_error = True, ""
             self._sync_pass_by_peer.pop(node, None)
+            self.copies_routes_until = 0.0
             self._next_sync_pass_at = 0.0
         elif (current := self._sync_pass_by_peer.get(node)) is not None:
             if now >= current.requested_at + _PEER_SYNC_RESPONSE_TIMEOUT_S:
@@ -349,8 +356,12 @@ class ProvisioningSyncThread:
         # The peer prepares the next batch meanwhile. A repeated response must not start a second series of requests.
         if current is not None and response.next_bucket_index > current.bucket:
             self._send_sync_request(node, response.next_bucket_index)
+        if not self.copies_routes_until and any(record.table.startswith("dr_") for record in response.records):
+            self.copies_routes_until = time.monotonic() + _MAX_ROUTE_COPY_S
         if changes := self._row_replication_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
+        if not response.next_bucket_index:
+            self.copies_routes_until = 0.0
         if current is None or response.next_bucket_index:
             return
         del self._sync_pass_by_peer[node]

@@ -217,6 +217,8 @@ class ProvisioningSyncState:
         if self._is_deletion_deferred(
             name, len(deleted_ids), sum(len(page.record_ids) for page in pages.values()), now_ms
         ):
+            if name == schema.dr_rules_table.name:  # the peers must not route by a mix of two rate decks meanwhile
+                return
             self._record_ids_to_recheck[name] = deleted_ids
             changed = [record_id for record_id in changed if record_id in scan_result.checksum_by_record_id]
         for chunk in split_into_write_chunks(changed):
