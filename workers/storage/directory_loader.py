@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import orjson
@@ -52,7 +52,13 @@ _MAX_WRITE_ATTEMPTS: Final = 5  # a compaction can make a commit fail
 class DirectoryLoader:
     """The only writer of the user directory. It does nothing unless the policy uses the directory."""
 
-    def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
+    def __init__(
+        self,
+        process_context: ChildProcessContext,
+        databases: DatabaseSet,
+        on_names_read: Callable[[Sequence[UserAddress]], None] = lambda _: None,
+    ) -> None:
+        self._on_names_read = on_names_read
         self._process_context, self._databases = process_context, databases
         self._changed: set[UserAddress] = set()
         self._full_read: Iterator[None] | None = None
@@ -89,6 +95,7 @@ class DirectoryLoader:
             if (records := self._open_if_in_use()) is not None:
                 for chunk in split_into_write_chunks(sorted(self._changed)):
                     self._read_addresses(records, chunk)
+                    self._on_names_read(chunk)
             self._changed.clear()
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)

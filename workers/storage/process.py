@@ -195,7 +195,11 @@ class StorageProcess:
     def _setup_provisioned_data(self) -> None:
         """Set up the user directory, the replication of provisioned rows, and the check of the policy's tables."""
         self.policy_table_checker = PolicyTableChecker(self.process_context, self.database_set)
-        self.directory_loader = DirectoryLoader(self.process_context, self.database_set)
+        self.directory_loader = DirectoryLoader(
+            self.process_context,
+            self.database_set,
+            lambda names: self.subscriber_preloader.restore_credentials(names, int(time.time())),
+        )
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
         self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
         self.settings_writer = SettingsWriter(

@@ -10,16 +10,19 @@ reads users and aliases in a slow, endless cycle, and stores them as expired, so
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any, Final
 
 from sqlalchemy import exists, func, or_, select
 
-from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery
+from proxy.features.auth.result_cache import RESULT_FOUND
+from proxy.features.auth.user_queries import SUBSCRIBER_QUERY_KIND, AliasQuery, SubscriberQuery
 from proxy.limits.counters import AUTH_ACCEPTED
 from proxy.registrar.domains import normalize_domain
+from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_indicator
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
 from workers.runtime.child import ChildProcessContext
@@ -27,7 +30,7 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import default_sip_domain
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, subscriber_row_to_fields
+from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, fetch_rows_by_username, subscriber_row_to_fields
 from workers.storage.user_pages import (
     AFTER_LAST_ROW,
     BEFORE_FIRST_ROW,
@@ -88,6 +91,37 @@ class SubscriberPreloader:
         cluster = self._process_context.config.cluster
         if cluster.is_clustering_enabled and not cluster.provisioned:
             self._next_standby_page_at = 0.0
+
+    def restore_credentials(self, addresses: Iterable[tuple[str, str]], wall_s: int) -> None:
+        """Cache the credentials of changed users again, for an outage that begins before they next authenticate.
+
+        Any change drops them, even one of a setting. Raise DatabaseUnavailable or SqlStatementRejected on failure.
+        """
+        auth, entries = self._settings, {}
+        if not read_health_indicator(self._process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY):
+            return
+        names_by_domain = defaultdict(list)
+        for user, host in addresses:
+            names_by_domain[normalize_domain(host.encode()) or self._default_domain].append(user.encode())
+        for domain, names in names_by_domain.items():
+            rows = fetch_rows_by_username(
+                self._databases, SUBSCRIBER_QUERY_KIND, domain if auth.use_domain else None, names
+            )
+            for name in names:
+                query = SubscriberQuery(
+                    name,
+                    auth.realm.encode() or domain,
+                    domain,
+                    use_domain=auth.use_domain,
+                    calculate_ha1=auth.calculate_ha1,
+                )
+                result = query.encode_result_rows(rows.get(name, []))
+                if result is not None and result != self._cache.get_result(query.cache_key).encoded_rows:
+                    entries[query.cache_key] = result
+                elif result is None and self._cache.get_result(query.cache_key).lookup_status == RESULT_FOUND:
+                    self._cache.invalidate(query.cache_key)
+        if entries:
+            self._subscribers.store_as_expired(entries, wall_s)
 
     def tick(self, now: float, wall_s: int) -> bool:
         """Read the next page if one is due; return True if another one should follow at once."""

@@ -59,7 +59,7 @@ class UserTableCopier:
         page = self._read_page(after_id)
         keys, results = page.unpack()
         mismatches = renew_entries(self._cache, keys, results, received_at, older_than)
-        if mismatches and self._store_as_expired({keys[index]: results[index] for index in mismatches}, now):
+        if mismatches and self.store_as_expired({keys[index]: results[index] for index in mismatches}, now):
             # A user may have been changed and invalidated since the read, so only a second read makes an entry valid.
             page = self._read_page(after_id)
             renew_entries(self._cache, *page.unpack(), received_at, older_than)
@@ -86,7 +86,7 @@ class UserTableCopier:
         self._pages[after_id] = page = _Page(last_id, len(rows), rows_hash, packed)
         return page
 
-    def _store_as_expired(self, entries: dict[bytes, bytes], now: int) -> bool:
+    def store_as_expired(self, entries: dict[bytes, bytes], now: int) -> bool:
         """Store entries so that they serve only during an outage; return True if any was stored."""
         cache, has_stored = self._cache, False
         room = max_preloaded_entries(cache) - cache.table.count

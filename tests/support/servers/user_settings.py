@@ -23,7 +23,8 @@ async def report(request):
     if request.uri.user.startswith("*"):
         if not (user := await request.authorize()):
             return
-        await user.change(channels=int(request.uri.user[1:]))
+        if channels := request.uri.user[1:]:
+            await user.change(channels=int(channels))
     elif not (user := await request.find_user(request.uri.user)):
         return request.reply(404)
     await request.lookup_number()
@@ -33,7 +34,7 @@ PASSWORD = "secret"
 
 
 def ask(server, number: str, caller: str = "alice") -> str:
-    """Return the status and, for a user, the AoR and settings. A number such as *5 sets the caller's channels."""
+    """Return the status and, for a user, the AoR and settings. A number such as *5 is a star code."""
     with Phone(caller, (getattr(server, "host", "127.0.0.1"), server.port)) as phone:
         response = phone.send_request_with_digest_auth("MESSAGE", number, Credentials(caller, PASSWORD))
     return response.start_line.split(" ", 2)[2] if response.status == 480 else str(response.status)
