@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from urllib.parse import quote, unquote
 
 import phonenumbers
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field
 
 import sipherd
 
@@ -27,8 +27,21 @@ CENTS_PER_MINUTE = {"national": 1, "mobile": 5, "international": 20, "premium": 
 FORWARD_CODES = {"21": "forward_always", "67": "forward_busy", "61": "forward_no_answer", "62": "forward_unreachable"}
 SWITCH_CODES = {"26": "do_not_disturb", "77": "reject_anonymous"}
 
-Number = Annotated[str, Field(pattern=r"^(\+[1-9][0-9]{7,14})?$")]  # in E.164 format, or empty
-Hours = Annotated[str, Field(pattern=r"^([01][0-9]|2[0-3]):[0-5][0-9]-(([01][0-9]|2[0-3]):[0-5][0-9]|24:00)$")]
+
+def matching(pattern: str, example: str) -> AfterValidator:
+    """Return a validator for a text setting, whose error message shows an example."""
+
+    def check(text: str) -> str:
+        if not re.fullmatch(pattern, text):
+            raise ValueError(f"write it as in {example}")
+        return text
+
+    return AfterValidator(check)
+
+
+TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"
+Number = Annotated[str, matching(r"(\+[1-9][0-9]{7,14})?", "+4915112345678")]
+Hours = Annotated[str, matching(f"{TIME}-({TIME}|24:00)", "08:00-18:00")]
 Day = Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
 DAYS: list[Day] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
 
@@ -236,6 +249,7 @@ async def subscribe(request: sipherd.Request) -> None:
     elif user := await request.authorize():
         if request.is_for_us and unquote(request.uri.user) == unquote(request.to_uri.user) == user.name:
             request.screen_caller_id()
+            request.change_to(host=user.domain)
             await request.relay_to("voicemail")
         else:
             request.reply(403, "Not your mailbox")

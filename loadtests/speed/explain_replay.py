@@ -13,7 +13,7 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-from loadtests.nodes.tutorial import add_anchoring, tutorial_policy
+from loadtests.nodes.tutorial import add_anchoring, basic_provider_policy
 from loadtests.nodes.warm_start import PreloadedServer
 from workers.storage.setup import create_tables
 
@@ -36,8 +36,8 @@ voicemail.members.box.uri = "sip:127.0.7.3:PORT"
 
 
 def write_set_up(directory: Path, users: list[str]) -> None:
-    """Write the users, the tutorial's policy, and a new policy that routes +4915 otherwise."""
-    policy = add_anchoring(tutorial_policy())
+    """Write the users, the basic provider policy, and a new policy that routes +4915 otherwise."""
+    policy = add_anchoring(basic_provider_policy())
     (directory / "routing.py").write_text(policy)
     (directory / "new.py").write_text(policy.replace('"+4915", ', ""))
     create_tables(f"sqlite:///{directory}/users.db")

@@ -454,6 +454,11 @@ def test_user_subscribes_only_to_the_own_mailbox(provider, mailbox, headers, exp
     assert where(provider.dial(mailbox, method="SUBSCRIBE", **MWI | headers)) == expected
 
 
+def test_mailbox_subscription_cannot_name_another_tenant(provider):
+    subscribe = provider.dial(ALICE, method="SUBSCRIBE", To=f"<sip:{ALICE}@example.net>", **MWI)
+    assert (where(subscribe), subscribe.message.to_uri) == (f"box {ALICE}", f"sip:{aor(ALICE)}".encode())
+
+
 def test_mailbox_subscription_needs_the_password_of_its_user(provider):
     uri = f"sip:{aor(BOB)}"
     challenge = provider.request("SUBSCRIBE", uri, caller=uri, headers=MWI)[-1]

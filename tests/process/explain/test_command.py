@@ -93,6 +93,22 @@ def test_incoming_call_shows_lines_destinations_and_invite(node, explain):
     assert "authorize" not in text
 
 
+def test_forwards_and_their_payer_are_shown(node, explain, capsys):
+    def set_forwarding(number):
+        run_command(["user", "set", OFFLINE, f"forward_always={number}", "-c", str(node.server.config_path)])
+        capsys.readouterr()
+
+    set_forwarding("+4915112345678")
+    text = explain("--from", ALICE, OFFLINE)[1]
+    assert f"(set mobile, billed to {OFFLINE}@example.com)" in text
+    assert f"Forwards:\n  {OFFLINE}@example.com to +4915112345678 (unconditional)" in text
+    set_forwarding("+499001234567")
+    report = explain("--from", ALICE, OFFLINE, "--json")[1]
+    set_forwarding("")
+    assert [(each["name"], each["forwarded_by"]) for each in report["attempts"]] == [("box", "")]
+    assert [each["code"] for each in report["forwards"]] == [403]
+
+
 def test_recorders_are_named(node, explain, tmp_path):
     policy = policy_with(node, tmp_path / "new.py", 'request.record_to("pool")')
     assert "by SIPREC to pool" in explain("--from", ALICE, BOB, "--policy", policy)[1]
