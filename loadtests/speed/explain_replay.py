@@ -1,4 +1,4 @@
-"""Measure the CPU time and the memory of `sipherd explain --replay` with the provider tutorial's policy."""
+"""Measure the CPU time and the memory of `sipherd explain --replay` with the basic provider policy."""
 
 from __future__ import annotations
 

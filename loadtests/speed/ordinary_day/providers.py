@@ -115,7 +115,7 @@ class Provider:
 
 
 class SipherdProvider(Provider):
-    """The tutorial's two files, with media anchoring, write-back to MariaDB and capacities that fit."""
+    """The tutorial's settings and the basic policy, with anchoring, write-back to MariaDB and capacities that fit."""
 
     def __init__(self, traffic: Traffic, directory: Path, source_root: Path, title: str) -> None:
         super().__init__(traffic, directory)
