@@ -123,12 +123,6 @@ KNOWN_FAILURES = (
         "CDRs conflict",
         "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
     ),
-    KnownFailure(
-        {35535281971: 1},
-        "billing",
-        "its CDR says 59.88",
-        "a phone's ACK has a wrong tag, so the call is not pinged, and is billed beyond the restart of its carrier",
-    ),
     *(
         KnownFailure(
             seeds,

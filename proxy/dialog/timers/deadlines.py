@@ -142,17 +142,16 @@ def confirm_dialog_without_ack(record: DialogView) -> bool:
 def due_keepalive_method(party: Party, now: int, intervals: DialogTimerSettings) -> str:
     """Return the method of the keepalive request that a party must be sent now; empty if none is due.
 
-    A re-INVITE or a session refresh takes the place of an OPTIONS ping.
+    A re-INVITE or a session refresh takes the place of an OPTIONS ping. Before the ACK, only the callee is pinged, and
+    only by OPTIONS, because the caller may lack the 2xx and so the dialog.
     """
     call = party.dialog
-    if (
-        call.state != _CONFIRMED
-        or party.state != _CONFIRMED
-        or not 0 < call.next_check_at <= now
-        or not party.is_in_call
-    ):
+    if not 0 < call.next_check_at <= now or not party.is_in_call:
         return ""
     flags = call.flags & (CALLER_PING_FLAGS if party.is_caller else CALLEE_PING_FLAGS)
+    if call.state != _CONFIRMED or party.state != _CONFIRMED:
+        is_pinged = call.state == party.state == _AWAITING_ACK and flags & FLAG_OPTIONS_PING_CALLEE
+        return "OPTIONS" if is_pinged and _is_round_due(call, now, intervals.options_ping_interval_s) else ""
     if flags & REINVITE_PING_FLAGS and _is_round_due(call, now, intervals.reinvite_ping_interval_s):
         return "INVITE"
     timer = session_timer_of(party) if call.session_timer_state else None
