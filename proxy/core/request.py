@@ -17,6 +17,7 @@ from proxy.constants import CAPABILITY_HEADERS, DIALOG_FORMING_METHODS, SIP_PORT
 from proxy.core import history
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
+from proxy.core.branch_states import CALLING
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import find_default_target
 from proxy.core.failed_attempts import stage_failed_attempts
@@ -65,6 +66,7 @@ EMPTY_BYTES = b""
 _SEND_100_TRYING_TIMER_ID = 0
 # how often 100 Trying may be postponed; after three seconds, peers may consider us down
 _MAX_TIMES_TO_POSTPONE_100_TRYING = 15
+_MAX_TIMES_TO_AWAIT_NEXT_HOP = 15  # the same for the 100 to a re-INVITE that has been forwarded
 # leaves room for lines that the core and the policy add
 _MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
@@ -667,7 +669,8 @@ class ServerRequest(PolicyRunner):
 
         The 100 is postponed, a limited number of times, while the INVITE has been neither forwarded
         nor stored for recovery. The caller then keeps retransmitting, so the call is not lost if
-        this worker crashes (rule R20 in ARCHITECTURE.md).
+        this worker crashes (rule R20 in ARCHITECTURE.md). A re-INVITE is never stored, so its 100
+        also waits for the next hop's first response.
         """
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
@@ -677,8 +680,17 @@ class ServerRequest(PolicyRunner):
             if timer == _SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
             server.start_transaction_user_timer(now, worker.trying_delay_s, timer + 1)
+        elif timer < _MAX_TIMES_TO_AWAIT_NEXT_HOP and self._is_unconfirmed_udp_reinvite():
+            server.start_transaction_user_timer(now, self.worker.trying_delay_s, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
+
+    def _is_unconfirmed_udp_reinvite(self) -> bool:
+        """Return True for a forwarded re-INVITE whose next hop has not responded, and whose sender retransmits."""
+        fork = self.fork
+        if fork is None or not fork.is_in_dialog or self.source.transport or not fork.branches:
+            return False
+        return bool(fork.branches[-1].state <= CALLING)
 
     def _would_be_lost_on_crash(self) -> bool:
         """Return True if the request would be lost if this worker crashed now.

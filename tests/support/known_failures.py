@@ -22,24 +22,6 @@ KNOWN_FAILURES = (
         "under packet loss, keepalived takes the address from the standby before that has the lease",
     ),
     KnownFailure(
-        {361887: 9},
-        "nodes --faults=links",
-        "left open",
-        "a re-INVITE that has got 100 but never reached the callee gets no final response after a failover",
-    ),
-    KnownFailure(
-        {121397871046: 9},
-        "nodes --corrupt --faults=links",
-        "left open",
-        "as in seed 361887, a re-INVITE that has got 100 gets no final response after a failover",
-    ),
-    KnownFailure(
-        {159360879120: 3},
-        "nodes --corrupt --faults=links",
-        "left open",
-        "the new holder changes a call that its peer has just ended, and the merge drops the peer's pending BYE",
-    ),
-    KnownFailure(
         {361302: 1},
         "nodes --faults=links",
         "no node serves",

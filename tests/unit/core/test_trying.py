@@ -9,6 +9,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
+from tests.support.calls.flow import Flow
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
@@ -97,3 +98,15 @@ def test_timer_does_not_keep_a_finished_request_in_memory(tmp_path):
     world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert [datagram.line for datagram in world.wait(0.15)] == ["403 Forbidden"]
     assert [reference() for reference in references] == [None]
+
+
+@pytest.mark.parametrize(("next_hop_responds", "seconds"), [(True, 0.25), (False, 3.3)])
+def test_100_to_a_reinvite_waits_for_the_next_hop(tmp_path, next_hop_responds, seconds):
+    """The sender retransmits meanwhile, so that the re-INVITE survives a failover."""
+    flow = Flow(tmp_path)
+    flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    flow.world.worker.trying_delay_s = 0.2
+    flow.run(["dialog alice INVITE", *(["reply bob 100"] if next_hop_responds else [])])
+    assert "100 Trying" not in [datagram.line for datagram in flow.world.wait(seconds - 0.15)]
+    assert "100 Trying" in [datagram.line for datagram in flow.world.wait(0.15)]
