@@ -2,9 +2,9 @@
 
     python -m loadtests.speed.start_up [--rounds 5] [--before FOLDER]
 
-The node has the basic provider policy, the tutorial's settings, SQLite and a running peer. Its figure is the CPU time of all
-its processes until all are up. `--before` alternates with the version that is compiled in FOLDER. The report has the
-medians, in seconds.
+The node has the basic provider policy, the tutorial's settings, SQLite and a running peer. Its figure is the CPU time
+of all its processes until all are up. `--before` alternates with the version that is compiled in FOLDER. The report has
+the medians, in seconds.
 """
 
 from __future__ import annotations
