@@ -121,6 +121,10 @@ class RequestRejected(BadMessage):
         self.headers = headers
 
 
+class RejectedWithoutDatabase(RequestRejected):
+    """A request that gets 503 because it needs the database, which has failed."""
+
+
 class UnknownDialogProfile(SipherdError):
     """A dialog profile, or a profile value, that the configuration does not define."""
 

@@ -34,9 +34,10 @@ from proxy.core.runner import PolicyRunner
 from proxy.dialog.billing.rejection_sources import (
     REJECTED_BAD_REQUEST,
     REJECTED_BY_OVERLOAD_CONTROL,
+    REJECTED_DATABASE_FAILURE,
     REJECTED_INTERNAL_ERROR,
 )
-from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
+from proxy.errors import BadMessage, BadUri, PolicyAborted, RejectedWithoutDatabase, RequestRejected
 from proxy.limits import bounds, causes
 from proxy.limits import counters as counter_ids
 from proxy.limits.counters import (
@@ -208,6 +209,8 @@ class ServerRequest(PolicyRunner):
         """
         if isinstance(error, BadUri):
             self.worker.counters.add(counter_ids.MESSAGES_WITH_BAD_URI, 1)
+        if isinstance(error, RejectedWithoutDatabase):
+            self.failure_cause = causes.DATABASE
         headers = error.headers if isinstance(error, RequestRejected) else b""
         self._reply_with_error(error.status, error.reason, headers)
 
@@ -219,6 +222,8 @@ class ServerRequest(PolicyRunner):
         self.rejected_by = (
             REJECTED_INTERNAL_ERROR
             if not reason
+            else REJECTED_DATABASE_FAILURE
+            if self.failure_cause == causes.DATABASE
             else REJECTED_BY_OVERLOAD_CONTROL
             if status == 503
             else REJECTED_BAD_REQUEST

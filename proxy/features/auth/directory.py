@@ -12,7 +12,7 @@ import orjson
 
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.errors import RequestRejected
+from proxy.errors import RejectedWithoutDatabase
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
     USER_RECORD,
@@ -31,7 +31,7 @@ ANY_DOMAIN: Final = b"1"  # the last field of a query that is not restricted to 
 StorageQuerySender = Callable[[int, FieldValues, AsyncOperation, float], None]
 
 
-class DirectoryUnavailable(RequestRejected):
+class DirectoryUnavailable(RejectedWithoutDatabase):
     """Raised when the database is needed and has failed. The request gets 503, so that it is not taken for a 404."""
 
     def __init__(self) -> None:

@@ -106,6 +106,7 @@ def test_public_number_of_two_other_tenants_is_nobodys(kit):
 def test_failed_query_gives_503_unless_nothing_is_needed_or_it_is_an_emergency(kit):
     kit.users.away = True
     assert dial(kit, "+4930555101@a.example") == dial(kit, "me@a.example") == "503 User Database Unavailable"
+    assert b"database" in kit.world.log.history_events[-1]
     assert dial(kit, "plain@a.example") == "480 no settings needed"
     assert dial(kit, "112@b.example", "100@b.example") == "480 100@b.example {}"
     assert kit.count("sipherd:policy_errors") == 0
