@@ -555,6 +555,25 @@ def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path)
     commands.import_csv(settings, send_if_running, file, lambda data: AliasImport(data, encoding, settings, move))
 
 
+@register_subcommand(
+    "db import-routes",
+    declare_argument("file", help="a CSV file, or - for standard input"),
+    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    declare_argument("--group", type=int, default=0, metavar="N", help="the routing group (default: %(default)s)"),
+    CONFIG_ARGUMENT,
+)
+def db_import_routes(file: str, encoding: str | None, group: int, config: Path) -> None:
+    """Replace the least-cost routes of a group by a rate deck in a CSV file.
+
+    The columns are prefix and gateways. If any row is invalid, nothing changes.
+    """
+    from workers.provisioning import commands
+    from workers.provisioning.route_csv import RouteImport
+
+    settings = load_config_with_sql(config)
+    commands.import_routes(settings, send_if_running, file, lambda data: RouteImport(data, encoding, settings, group))
+
+
 @register_subcommand("db export", CONFIG_ARGUMENT)
 def db_export(config: Path) -> None:
     """Write the users and their password hashes to standard output as CSV."""

@@ -1,4 +1,4 @@
-"""The `sipherd db` commands that change users and aliases, and tell the running server about it."""
+"""The `sipherd db` commands that change users, aliases and routes, and tell the running server about it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from proxy.errors import SipherdError
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.csv_import import CsvImport
+from workers.provisioning.route_csv import RouteImport
 from workers.provisioning.store import ChangedRecords, aors_of
+from workers.provisioning.table_stores import RouteStore
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage import subscribers
@@ -21,6 +23,9 @@ from workers.storage.subscribers import SubscriberWriteResult
 
 _MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
 _MAX_USERS_CONFIRMED: Final = 50
+_MAX_ROUTES_CONFIRMED: Final = 5
+
+ImportT = TypeVar("ImportT")
 
 # Returns the JSON-RPC response, or None if the server is not running.
 CommandSender = Callable[[Config, str, dict[str, Any]], dict[str, Any] | None]
@@ -58,11 +63,7 @@ def remove_user(config: Config, send: CommandSender, user: str) -> None:
 
 def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[bytes], CsvImport]) -> None:
     """Import a file, or standard input for "-", into every database."""
-    data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
-    try:
-        records = parse(data)
-    except SipherdError as error:
-        raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
+    records = _parse_file(file, parse)
     for warning in records.warnings():
         warn(warning)
     with _changing(config, send) as changes:
@@ -73,6 +74,38 @@ def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
             print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
+
+
+def import_routes(config: Config, send: CommandSender, file: str, parse: Callable[[bytes], RouteImport]) -> None:
+    """Replace a routing group in every database, and have the servers load it, even if a later database fails."""
+    routes, changes, is_stored = _parse_file(file, parse), ChangedRecords(), False
+    for warning in routes.warnings:
+        warn(warning)
+    try:
+        for url in filter_writable_database_urls(config.storage.sql_urls):
+            database = f"database {config.storage.urls.index(url)}"
+            try:
+                counts, is_stored = routes.write_to_database(url, changes), True
+            except SipherdError as error:
+                raise SipherdError(f"nothing was imported into {database}: {error}") from None
+            print(f"{database}: {', '.join(f'{count} {outcome}' for outcome, count in counts.items())}.")
+    finally:
+        sample = CommittedChange(
+            table=RouteStore.table_name, record_ids=[*islice(changes.record_ids, _MAX_ROUTES_CONFIRMED)]
+        )
+        response = send(config, APPLY_PROVISIONING_METHOD, sample.model_dump()) if is_stored else {}
+        if response is None and config.cluster.is_clustering_enabled:
+            warn("not yet in effect on the other nodes, because this node's server is not running")
+    if response and "error" in response:
+        raise SipherdError(f"the routes are stored, but not yet in effect: {response['error']['message']}")
+
+
+def _parse_file(file: str, parse: Callable[[bytes], ImportT]) -> ImportT:
+    data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+    try:
+        return parse(data)
+    except SipherdError as error:
+        raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
 
 
 def warn(warning: str) -> None:

@@ -1,4 +1,4 @@
-"""What the CSV imports of users and of aliases share: addresses, errors by line, warnings and progress."""
+"""What the CSV imports share: addresses, errors by line, warnings and progress."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import time
 import unicodedata
 from abc import ABC, abstractmethod
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from sqlalchemy import Connection, select
@@ -34,7 +35,7 @@ _PROGRESS_INTERVAL_S: Final = 0.1
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
 
 
-class _TerminalProgressLine:
+class TerminalProgressLine:
     """A progress line on standard error, shown only if that is a terminal."""
 
     def __init__(self) -> None:
@@ -56,6 +57,24 @@ class _TerminalProgressLine:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
+def parse_rows(sheet: CsvFileReader, parse_row: Callable[[CsvRow], None], progress: TerminalProgressLine) -> None:
+    """Call `parse_row` for each row, and then raise one SipherdError that lists its errors by line."""
+    errors = []
+    try:
+        for record in sheet.records():
+            progress.show("Reading lines", record.line_number, sheet.line_count)
+            try:
+                parse_row(record)
+            except SipherdError as error:
+                errors.append(f"line {record.line_number}: {error}")
+    finally:
+        progress.clear()
+    if omitted := len(errors[_MAX_REPORTED_PROBLEMS:]):
+        errors[_MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
+    if errors:
+        raise SipherdError("\n".join(errors))
+
+
 class CsvImport(ABC):
     """An import from a CSV file. The constructor parses and validates all rows, and raises SipherdError if any is
     invalid. `write_to_database` then stores them in a database.
@@ -65,7 +84,7 @@ class CsvImport(ABC):
 
     def __init__(self, sheet: CsvFileReader, config: Config) -> None:
         self._csv_sheet = sheet
-        self._config, self._progress = config, _TerminalProgressLine()
+        self._config, self._progress = config, TerminalProgressLine()
         self._configured_domains = subscribers.local_domains(config)
         self._served_domains = subscribers.read_served_domains(config, config.storage.sql_urls[0])
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
@@ -73,10 +92,7 @@ class CsvImport(ABC):
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_address: dict[UserAddress, int] = {}
         run_in_db_transaction(config.storage.sql_urls[0], self._read_domainless_users)
-        try:
-            self._parse_all_csv_records()
-        finally:
-            self._progress.clear()
+        parse_rows(sheet, self._parse_row, self._progress)
 
     def warnings(self) -> list[str]:
         """Return warnings about CSV rows that can be imported but may contain an error, such as an empty domain."""
@@ -113,19 +129,6 @@ class CsvImport(ABC):
         names = connection.scalars(select(user.username).where(user.domain == ""))
         self._users_without_domain = set(names)
         return []
-
-    def _parse_all_csv_records(self) -> None:
-        errors = []
-        for record in self._csv_sheet.records():
-            self._progress.show("Reading lines", record.line_number, self._csv_sheet.line_count)
-            try:
-                self._parse_row(record)
-            except SipherdError as error:
-                errors.append(f"line {record.line_number}: {error}")
-        if omitted := len(errors[_MAX_REPORTED_PROBLEMS:]):
-            errors[_MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
-        if errors:
-            raise SipherdError("\n".join(errors))
 
     def _parse_row(self, record: CsvRow) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.

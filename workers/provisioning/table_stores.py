@@ -417,6 +417,23 @@ class RouteStore(SqlTableRepository[Route]):
             for index, rule in enumerate(entry.body.rules)
         ]
 
+    def list_ids_in_group(self, group: int) -> set[str]:
+        """Return the ids of all routes of a routing group."""
+        self._load_all_rows()
+        return {record_id for record_id in self._rows_by_record_id if record_id.startswith(f"{group}/")}
+
+    def delete_routes(self, record_ids: Iterable[str]) -> None:
+        """Delete many routes with few statements. Call `list_ids_in_group` first."""
+        self._delete_rows([row for record_id in record_ids for row in self.pop_cached_rows_by_record_id(record_id)])
+
+    def has_same_rows(self, entry: ApiWriteOperation[Route]) -> bool:
+        """Return True if a route is stored as `put` would store it."""
+        stored = self._rows_by_record_id[entry.id] if self.load_record(entry.id) else []
+        if len(stored) != len(entry.body.rules):
+            return False
+        pairs = zip(sorted(stored, key=lambda row: row["ruleid"]), self.record_to_rows(entry), strict=True)
+        return all((old.get(name) or "") == (value or "") for old, new in pairs for name, value in new.items())
+
     def _format_gwlist(self, rule: Rule, path: FieldPath) -> str:
         for index, destination in enumerate(rule.gateways):
             if destination.name not in self._gateway_and_carrier_names:

@@ -1,0 +1,108 @@
+"""`sipherd db import-routes`."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from sqlalchemy import text
+
+from loadtests.nodes.pair import make_cluster_pair
+from loadtests.nodes.servers import wait_for
+from proxy.errors import SipherdError
+from tests.storage.conftest import only_on
+from tests.support.servers.forked_starts import forked_starts
+from tests.support.servers.user_settings import ask
+from workers.cli.command_line import run_command
+
+GATEWAYS = "INSERT INTO dr_gateways (gwid, address) VALUES ('north', '127.0.0.8'), ('south', '127.0.0.9')"
+OLD_RULES = (
+    "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES"
+    " ('0', '49', 'north'), ('0', '33', 'north'), ('0,1', '44', 'north'), ('1', '49', 'north'), ('0', '1', 'north')"
+)
+RULES = "SELECT groupid, prefix, gwlist, priority, sort_alg FROM dr_rules"
+POLICY = """
+import sipherd
+
+@sipherd.on_request("MESSAGE")
+async def report(request):
+    routes = [request.routes(f"49{number}") for number in range(100)]
+    names = {gateway.name for each in routes for gateway in request.select_gateways(each)}
+    request.reply(480, "+".join(sorted(names)) or "none")
+"""
+
+
+@pytest.fixture
+def load(url, engine, tmp_path, capsys):
+    with engine.begin() as connection:
+        connection.execute(text(GATEWAYS))
+        connection.execute(text(OLD_RULES))
+    (tmp_path / "s.toml").write_text(f'[node]\nruntime_dir = "var"\n[storage]\nurls = ["{url}"]\n')
+
+    def import_routes(content, *options):
+        (tmp_path / "deck.csv").write_text(content)
+        run_command(["db", "import-routes", str(tmp_path / "deck.csv"), *options, "-c", str(tmp_path / "s.toml")])
+        return capsys.readouterr().out
+
+    return import_routes
+
+
+def test_deck_replaces_one_group_and_leaves_the_others(load, rows):
+    deck = "Prefix;Gateways;Priority;Order;Rate\n49;north;;;0,01\n33;south north;;;\n"
+    deck += "+41 7;north=3,south;2;Weight;\n-;south;;;\n"
+    assert load(deck) == "database 0: 2 added, 1 changed, 1 unchanged, 2 removed.\n"
+    assert sorted(tuple(row.values()) for row in rows(RULES)) == [
+        ("0", "", "south", 0, "N"),
+        ("0", "+417", "north=3,south", 2, "W"),
+        ("0", "33", "south,north", 0, "N"),
+        ("0", "49", "north", 0, "N"),
+        ("1", "44", "north", 0, "N"),
+        ("1", "49", "north", 0, "N"),
+    ]
+    assert load(deck) == "database 0: 0 added, 0 changed, 4 unchanged, 0 removed.\n"
+    assert load(deck, "--group", "1") == "database 0: 3 added, 0 changed, 1 unchanged, 1 removed.\n"
+
+
+@only_on("mariadb")
+def test_bad_row_changes_nothing(load, rows):
+    before = rows(RULES)
+    for line, message in {
+        "34,west,": "line 3: gateway west does not exist",
+        "49,west,1": "line 3: gateway west does not exist",
+        "49,north,": "line 3: line 2 has the same prefix and priority",
+        ",north,": "line 3: the prefix is empty",
+        "4.93E+11,north,": "line 3: the prefix is a number that a spreadsheet has rounded",
+        "4930.0,north,": "line 3: the prefix is a number that a spreadsheet has reformatted",
+        "4915-4917,north,": "line 3: prefix '4915-4917' is not one number prefix",
+        "NaN,north,": "line 3: prefix 'NaN' is not one number prefix",
+        "34,,": "line 3: gateways: List should have at least 1 item",
+        "34,north,high": "line 3: priority: Input should be a valid integer",
+        "34,north,1,south": "line 3: more cells than the header",
+    }.items():
+        with pytest.raises(SipherdError, match=message):
+            load(f"prefix,gateways,priority\n49,south,\n{line}\n")
+    with pytest.raises(SipherdError, match="has a header but no routes"):
+        load("prefix,gateways\n")
+    assert rows(RULES) == before
+
+
+@only_on("sqlite")
+def test_both_nodes_route_by_the_old_deck_or_the_new_one(new_url, url, engine, tmp_path):
+    with engine.begin() as connection:
+        connection.execute(text(GATEWAYS))
+    (tmp_path / "policy.py").write_text(POLICY)
+    more = f'[routing]\nscript = "{tmp_path}/policy.py"\n[gateways.routed]\ntable = "dr_gateways"\n'
+    settings = [f'provisioned = true\n[storage]\nurls = ["{each}"]\n{more}' for each in (url, new_url(True))]
+    with forked_starts(), ExitStack() as stack, ThreadPoolExecutor() as pool:
+        nodes = [stack.enter_context(node) for node in make_cluster_pair(tmp_path, 100, settings)]
+        wait_for(lambda: nodes[0].ctl("cluster_status").get("Failover", {}).get("ready"), 30)
+        seen = set()
+        for name in ("north", "south"):
+            deck = "prefix,gateways\n" + "".join(f"49{number},{name}\n" for number in range(5_000))
+            words = ("db", "import-routes", "-", "-c", str(nodes[0].config_path))
+            command = pool.submit(nodes[0].run_command, *words, stdin_text=deck)
+            wait_for(lambda: seen.update(ask(node, "1") for node in nodes) or command.done(), 60)  # noqa: B023
+            assert (command.result().returncode, command.result().stderr) == (0, "")
+            assert [ask(node, "1") for node in nodes] == [name] * 2
+        assert seen == {"none", "north", "south"}

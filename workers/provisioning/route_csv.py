@@ -1,0 +1,143 @@
+"""`sipherd db import-routes`: replaces the rules of one routing group by a rate deck in CSV."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import Any, Final
+
+from pydantic import ValidationError
+from sqlalchemy import select
+
+from proxy.errors import SipherdError
+from workers.provisioning.csv_import import TerminalProgressLine, parse_rows
+from workers.provisioning.damaged_cells import check_name, without_null
+from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, Route, Rule
+from workers.provisioning.problems import ApiProblem, problem_from_validation_error
+from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.store import ApiWriteOperation, ChangedRecords
+from workers.provisioning.table_stores import RouteStore
+from workers.settings.sections import Config
+from workers.storage.gateway_rows import parse_prefix_column
+from workers.storage.setup import open_database, report_database_errors
+
+_RULE_COLUMNS: Final = tuple(Rule.model_fields)
+_SYNONYMS: Final = {"gwlist": "gateways", "gateway": "gateways", "carriers": "gateways", "code": "prefix"}
+_LIST_SEPARATOR: Final = re.compile(r"[,;\s]+")
+_WORD_OR_RANGE: Final = re.compile(r"[A-Za-z]|[0-9]\s*[-\u2013]\s*[0-9]")  # such as NaN or 4915-4917
+_WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,9}")
+_MAX_PREFIX_CHARS: Final = 62
+_MAX_GROUP: Final = 999_999_999
+_ROUTES_PER_STEP: Final = 2_000
+
+
+class RouteImport:
+    """A validated rate deck. The constructor raises SipherdError with the numbers of the invalid lines."""
+
+    def __init__(self, data: bytes, encoding: str | None, config: Config, group: int) -> None:
+        if not 0 <= group <= _MAX_GROUP:
+            raise SipherdError(f"--group must be between 0 and {_MAX_GROUP}")
+        self._config, self._group, self._progress = config, group, TerminalProgressLine()
+        self._rules_by_prefix: dict[str, list[Rule]] = defaultdict(list)
+        self._lines_by_prefix: dict[str, list[int]] = defaultdict(list)
+        self._rule_by_cells: dict[tuple[str, ...], Rule] = {}  # most rows differ only in the prefix
+        sheet = CsvFileReader(data, ("prefix", *_RULE_COLUMNS), encoding, _SYNONYMS)
+        self.warnings = sheet.warnings
+        if "gateways" not in sheet.columns:
+            raise SipherdError("the header has no column gateways")
+        parse_rows(sheet, self._parse_row, self._progress)
+        if not self._rules_by_prefix:
+            raise SipherdError("the file has a header but no routes, and would remove all routes of the group")
+
+    def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[str]:
+        """Replace the group's routes in one transaction, and count the added, changed, unchanged and removed ones."""
+        entries = [
+            ApiWriteOperation(f"{self._group}/{prefix}", Route.model_construct(rules=rules), (prefix,))
+            for prefix, rules in self._rules_by_prefix.items()
+        ]
+        try:
+            with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
+                return self._replace_routes(RouteStore(connection, self._config, changes), entries)
+        except ApiProblem as problem:
+            raise SipherdError(self._describe(problem)) from None
+        finally:
+            self._progress.clear()
+
+    def _replace_routes(self, store: RouteStore, entries: Sequence[ApiWriteOperation[Route]]) -> Counter[str]:
+        stored_ids = store.list_ids_in_group(self._group)
+        removed = stored_ids - {entry.id for entry in entries}
+        store.delete_routes(removed)
+        counts = Counter(added=0, changed=0, unchanged=0, removed=len(removed))
+        store.changed_records.record_ids.update(removed)
+        # Work in steps, because the database ends a transaction that is idle for some seconds.
+        for start in range(0, len(entries), _ROUTES_PER_STEP):
+            step = entries[start : start + _ROUTES_PER_STEP]
+            different = [entry for entry in step if not store.has_same_rows(entry)]
+            changed = [entry.id for entry in different if entry.id in stored_ids]
+            store.delete_routes(changed)  # an UPDATE would cost a round trip for each row
+            store.put(different)
+            store.connection.execute(select(1))
+            counts.update(
+                added=len(different) - len(changed), changed=len(changed), unchanged=len(step) - len(different)
+            )
+            store.changed_records.record_ids.update(entry.id for entry in different)
+            self._progress.show("Writing routes", start + len(step), len(entries))
+        return counts
+
+    def _describe(self, problem: ApiProblem) -> str:
+        """Return a problem of the store, whose field is like 49.rules[1].gateways, with its line number."""
+        for field, reason in problem.errors:
+            if place := re.match(r"(.+?)(?:\.rules\[([0-9]+)\]|\.\w+$)", field):
+                return f"line {self._lines_by_prefix[place[1]][int(place[2] or 0)]}: {reason}"
+        return str(problem)
+
+    def _parse_row(self, row: CsvRow) -> None:
+        if row.is_total or (row.is_commented_out and not re.fullmatch(r"#[0-9*#]+", row.cells["prefix"].strip())):
+            self.warnings.append(f"line {row.line_number} is skipped as a total or a comment")
+            return
+        if row.has_extra_cells:
+            raise SipherdError("more cells than the header; quote the list of gateways, or separate it by spaces")
+        prefix = _parse_prefix(without_null(row.cells["prefix"]))
+        cells = tuple(without_null(row.cells.get(name, "")) for name in _RULE_COLUMNS)
+        rule = self._rule_by_cells.get(cells) or self._rule_by_cells.setdefault(cells, _parse_rule(cells))
+        for earlier, line in zip(self._rules_by_prefix[prefix], self._lines_by_prefix[prefix], strict=True):
+            if earlier == rule:
+                return
+            if (earlier.priority, earlier.timerec) == (rule.priority, rule.timerec):
+                raise SipherdError(f"line {line} has the same prefix and priority: list all gateways in one line")
+        self._rules_by_prefix[prefix].append(rule)
+        self._lines_by_prefix[prefix].append(row.line_number)
+
+
+def _parse_prefix(cell: str) -> str:
+    """Return a prefix as it is stored, or "-" for the default route."""
+    if cell == EMPTY_ROUTE_PREFIX_IN_URL or (cell.isascii() and cell.isdecimal() and len(cell) <= _MAX_PREFIX_CHARS):
+        return cell
+    if not cell:
+        raise SipherdError('the prefix is empty: write "-" for the default route')
+    check_name(cell.replace(" ", ""), "prefix")
+    try:
+        prefix = parse_prefix_column({"prefix": cell}, "prefix")
+    except ValueError as error:
+        raise SipherdError(str(error)) from None
+    if not prefix or len(prefix) > _MAX_PREFIX_CHARS or _WORD_OR_RANGE.search(cell):
+        raise SipherdError(f"prefix {cell!r} is not one number prefix: write its digits only, and each in its own line")
+    return prefix
+
+
+def _parse_rule(cells: tuple[str, ...]) -> Rule:
+    fields: dict[str, Any] = {name: cell for name, cell in zip(_RULE_COLUMNS, cells, strict=True) if cell}
+    items = [item.partition("=") for item in _LIST_SEPARATOR.split(fields.get("gateways", "")) if item]
+    fields["gateways"] = [{"name": name, "weight": _as_number(weight) if sign else 1} for name, sign, weight in items]
+    fields["priority"] = _as_number(fields.get("priority", "0").removesuffix(".0"))
+    fields["order"] = fields.get("order", "listed").lower()
+    try:
+        return Rule.model_validate(fields)
+    except ValidationError as error:
+        raise SipherdError(str(problem_from_validation_error(error))) from None
+
+
+def _as_number(text: str) -> int | str:
+    """Return an integer, or the text itself, which the model then rejects with the field's name."""
+    return int(text) if _WHOLE_NUMBER.fullmatch(text) else text
