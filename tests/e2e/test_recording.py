@@ -37,9 +37,11 @@ async def call(request):
 """
 
 
-def respond_as_recorder(recorder, tracks):
+def respond_as_recorder(recorder, tracks, ignores=lambda request: False):
     """Respond to the requests that have arrived."""
     while request := recorder.receive_matching(lambda message: message.method != "ACK", 0.02):
+        if ignores(request):
+            continue
         direction = "inactive" if "a=inactive" in request.body else "recvonly"
         sections = [f"m=audio {each.sock.getsockname()[1]} RTP/AVP 0\r\na={direction}\r\n" for each in tracks]
         answer = "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n" + "".join(sections)
@@ -92,6 +94,35 @@ def test_call_in_b2bua_mode_is_controlled_by_the_call_id_of_the_callee(tmp_path)
         assert request("PUT", {"paused": False}) == (200, {"paused": False})
         assert server.ctl("recording_start", dialog_id=call_id, recorders="tapes") == "OK"
         assert request("GET")[1]["pauses"] == 1
+
+
+def test_recorder_that_ignores_pings_gets_no_reinvite_if_the_operator_forbids_that(tmp_path):
+    (tmp_path / "policy.py").write_text(POLICY.replace("request.b2bua()", 'request.record_to("tapes", required=True)'))
+    port = find_free_port()
+    settings = f'[gateways.tapes]\nprobe = 0\nreinvite_checks = false\nmembers.first.uri = "sip:127.0.0.2:{port}"\n'
+    with ExitStack() as stack:
+        relay = stack.enter_context(Rtpengine(tmp_path))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(relay) + settings))
+        alice, bob = (stack.enter_context(Phone(user, (server.host, server.port))) for user in ("alice", "bob"))
+        recorder = stack.enter_context(Phone("recorder", (server.host, server.port), "127.0.0.2", port))
+        endpoints = [RtpEndpoint(mark) for mark in (b"a", b"b", b"1", b"2")]
+        for rtp in endpoints:
+            stack.callback(rtp.sock.close)
+        bob.register()
+        *_, answer = establish_media_call(alice, bob, *endpoints[:2])
+        requests = []  # the method of each, and whether it is in the session
+
+        def ignores(request):
+            requests.append((request.method, bool(request.tag("To"))))
+            return requests[-1] == ("OPTIONS", True)
+
+        def has_had_three_probes():
+            endpoints[0].send_rtp(), respond_as_recorder(recorder, endpoints[2:], ignores)
+            return requests.count(("OPTIONS", False)) >= 3
+
+        assert wait_until(has_had_three_probes, 20, 0)
+        assert ("INVITE", True) not in requests
+        assert server.ctl("recording_status", dialog_id=answer.get("Call-ID"))["state"] == "recording"
 
 
 @pytest.mark.parametrize("how", sized(["reload"], full=["reload", "upgrade", "nothing"]))
