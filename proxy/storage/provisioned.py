@@ -31,7 +31,6 @@ RECORD_KEY_COLUMNS: Final[dict[str, tuple[str, ...]]] = {
     "load_balancer": ("dst_uri", "group_id"),
     "dr_rules": ("prefix", "groupid"),
     "dr_groups": ("username", "domain"),
-    "dialplan": ("dpid", "pr"),  # the order of the rows decides between rules with the same priority
     "rtpengine": ("socket", "set_id"),
 }
 DEFAULT_REPLICATED_TABLES: Final = (
@@ -49,6 +48,9 @@ DEFAULT_REPLICATED_TABLES: Final = (
     "registrant",
 )
 DIALPLAN_TABLE: Final = "dialplan"  # a default too, but older versions lack it in the list above
+# The order of the rows decides between rules with the same priority, so they form one record. A list without any +
+# that names the table keeps the key of older versions, which is the row ID.
+ADDED_DIALPLAN_KEY_COLUMNS: Final = ("dpid", "pr")
 ADDED_TABLE_MARK: Final = "+"
 
 

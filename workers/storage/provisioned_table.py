@@ -16,7 +16,15 @@ from sqlalchemy import delete as delete_from
 from sqlalchemy import table as table_clause
 
 from proxy.errors import SipherdError
-from proxy.storage.provisioned import MAX_BIGINT, RECORD_KEY_COLUMNS, combine_checksums, record_id_for_key, row_checksum
+from proxy.storage.provisioned import (
+    ADDED_DIALPLAN_KEY_COLUMNS,
+    DIALPLAN_TABLE,
+    MAX_BIGINT,
+    RECORD_KEY_COLUMNS,
+    combine_checksums,
+    record_id_for_key,
+    row_checksum,
+)
 from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
@@ -68,10 +76,11 @@ class TableScanResult(NamedTuple):
 class ReplicatedSqlTable:
     """A database table of provisioned data, such as users or gateways, that nodes replicate.
 
-    Its columns, and the key that groups rows into records, are found by inspecting the database.
+    Its columns, and the key that groups rows into records, are found by inspecting the database. `is_added` is True for
+    a table in the second group of `group_replicated_tables`.
     """
 
-    def __init__(self, connection: Connection, name: str) -> None:
+    def __init__(self, connection: Connection, name: str, is_added: bool = False) -> None:
         inspector = inspect(connection)
         columns = [_canonical_column_name(item["name"]) for item in inspector.get_columns(name)]
         identity = list(inspector.get_pk_constraint(name)["constrained_columns"])
@@ -80,6 +89,8 @@ class ReplicatedSqlTable:
             for item in inspector.get_unique_constraints(name)
         ]
         key = RECORD_KEY_COLUMNS.get(name) or next(iter(unique_keys), None) or identity
+        if name == DIALPLAN_TABLE and is_added:
+            key = ADDED_DIALPLAN_KEY_COLUMNS
         if name == "address" and "ip_addr" in columns:  # Kamailio's table
             key = ("ip_addr", "grp", "mask", "port")
         if not key or not set(key) <= set(columns) or not identity:

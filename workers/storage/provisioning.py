@@ -173,6 +173,7 @@ class ProvisioningSyncThread:
             node_id=process_context.config.node.id,
             provisioned_tables_by_name=tables,
             log=process_context.log,
+            is_added_group=tables == group_replicated_tables(process_context.config.cluster.provisioned)[1],
         )
         self._row_replication_state = self._replication_state_factory(next(self._database_url_cycle))
         self._table_names_hash = table_names_hash(tables)

@@ -78,7 +78,10 @@ class ProvisioningSyncState:
     restored backup therefore has matching state, and a killed process resumes where it stopped.
     """
 
-    def __init__(self, url: str, node_id: int, provisioned_tables_by_name: Sequence[str], log: Log) -> None:
+    def __init__(
+        self, url: str, node_id: int, provisioned_tables_by_name: Sequence[str], log: Log, is_added_group: bool = False
+    ) -> None:
+        self._is_added_group = is_added_group
         self.read_only_database = Database(url, log, is_read_only=True)
         self.writable_database = Database(url, log)
         self.node_id, self.log = node_id, log
@@ -210,7 +213,13 @@ class ProvisioningSyncState:
         if not previous_pages:
             ids_to_recheck.update(self.record_index.record_states_by_table[name])
         self.provisioned_tables_by_name[name], (pages, scan_result) = self.read_only_database.run_in_transaction(
-            partial(_scan_table_for_changes, name=name, previous_pages=previous_pages, ids_to_recheck=ids_to_recheck)
+            partial(
+                _scan_table_for_changes,
+                name=name,
+                previous_pages=previous_pages,
+                ids_to_recheck=ids_to_recheck,
+                is_added=self._is_added_group,
+            )
         )
         changed = self.record_index.changed_record_ids(name, scan_result.record_ids, scan_result.checksum_by_record_id)
         deleted_ids = {record_id for record_id in changed if record_id not in scan_result.checksum_by_record_id}
@@ -507,9 +516,13 @@ class ProvisioningSyncState:
 
 
 def _scan_table_for_changes(
-    connection: Connection, name: str, previous_pages: dict[int, ScannedRowRange], ids_to_recheck: set[int]
+    connection: Connection,
+    name: str,
+    previous_pages: dict[int, ScannedRowRange],
+    ids_to_recheck: set[int],
+    is_added: bool,
 ) -> tuple[ReplicatedSqlTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
-    table = ReplicatedSqlTable(connection, name)
+    table = ReplicatedSqlTable(connection, name, is_added)
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
 
 

@@ -18,7 +18,7 @@ from sqlalchemy.types import TypeEngine
 from proxy.errors import SipherdError
 from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
-from proxy.storage.provisioned import combine_checksums, list_replicated_tables, row_checksum
+from proxy.storage.provisioned import combine_checksums, group_replicated_tables, row_checksum
 from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
@@ -417,14 +417,14 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     passwords or password hashes. `tables` is a value of `[cluster] provisioned`.
     """
     return run_in_db_transaction(
-        url, lambda item: list(_iter_record_checksum_lines(item, list_replicated_tables(tables)))
+        url, lambda item: list(_iter_record_checksum_lines(item, *group_replicated_tables(tables)))
     )
 
 
-def _iter_record_checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
+def _iter_record_checksum_lines(connection: Connection, main: Sequence[str], added: Sequence[str]) -> Iterator[str]:
     existing_tables = set(inspect(connection).get_table_names())
-    for name in (item for item in names if item in existing_tables):
-        table = ReplicatedSqlTable(connection, name)
+    for name in (item for item in (*main, *added) if item in existing_tables):
+        table = ReplicatedSqlTable(connection, name, name in added)
         checksums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()

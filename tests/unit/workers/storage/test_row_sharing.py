@@ -794,6 +794,13 @@ def test_bulk_copy_sends_only_new_rows_and_misses_no_later_change(context, tmp_p
     assert copied() == {*range(20), *range(1_000, 2_100)}
 
 
+def test_dial_plan_in_an_explicit_list_keeps_the_key_of_older_versions(context, tmp_path):
+    one, other = (Side(context, tmp_path, number, "subscriber", "dialplan") for number in (1, 2))
+    in_database(one, "INSERT INTO dialplan (id, dpid, match_op, match_exp) VALUES (5, 1, 1, '^0')")
+    exchange(one, other)
+    assert other.changes == [{"dialplan": [["5"]]}]
+
+
 def test_settings_that_a_table_could_not_store_are_fetched_again_after_its_upgrade(context, tmp_path):
     one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
     in_database(other, "ALTER TABLE subscriber DROP COLUMN settings")
