@@ -174,7 +174,7 @@ async def call_carrier(request: sipherd.Request, payer: sipherd.User, number: st
     classes = classify(number)
     price = max((CENTS_PER_MINUTE[name] for name in classes), default=0)
     cents_left = settings.daily_cents - int(request.table("spent").get(spending_key(request, payer.aor), 0))
-    if not classes:
+    if not classes or number.startswith(tuple(EMERGENCY_PREFIXES.values())):  # no forward may reach those
         request.reply(404)
     elif classes.intersection(settings.barred):
         request.reply(403, "Number barred")

@@ -144,10 +144,21 @@ def reject_calls(provider):
         assert carrier.receive_final_response("INVITE").status == 433
 
 
+def report_waiting_messages(provider):
+    uri, lines = f"sip:{OFFLINE}@example.com", "Event: message-summary\r\n"
+    credentials = Credentials(OFFLINE, PASSWORDS[OFFLINE])
+    with Phone(OFFLINE, SERVER, PHONES_IP) as phone:
+        lines += f"Contact: {phone.contact}\r\n"
+        phone.send(phone.build_request("SUBSCRIBE", uri, headers=lines))
+        assert credentials.store_challenge(phone.receive_final_response("SUBSCRIBE"))
+        lines += credentials.authorization_header("SUBSCRIBE", uri, "once")
+        phone.send(phone.build_request("SUBSCRIBE", uri, headers=lines))
+        assert provider.gateways["box"].expect("SUBSCRIBE").uri.startswith(f"sip:{OFFLINE}@")
+    assert provider.reach("box", provider.bob, "*97").get("p-asserted-identity") == f"<sip:{BOB}@example.com>"
+
+
 def serve_without_the_database(provider):
     provider.pair.wait_until_ready()
-    for phone in (provider.bob, provider.carol):  # a changed user's credentials are cached again at their next use
-        provider.rejection(phone, "555199")
     provider.run_sql("ALTER TABLE subscriber RENAME TO away")
     assert provider.rejection(provider.bob, "#67#").startswith("503")
     invite = provider.reach("south", provider.carol, BOB, lambda: reject_as_busy(provider.bob))
@@ -192,6 +203,7 @@ def test_every_feature_works_with_softphones(tmp_path):
         reach_the_spending_cap(provider)
         forward_by_condition(provider)
         reject_calls(provider)
+        report_waiting_messages(provider)
         serve_without_the_database(provider)
         fail_over_while_a_forward_rings(provider)
         ban_a_password_guesser(provider)

@@ -236,6 +236,10 @@ def test_voicemail_after_a_failed_forward_is_neither_limited_nor_charged(provide
     assert where(provider.dial(MOBILE, BOB)) == f"south {MOBILE}"
 
 
+def test_routing_number_of_an_emergency_centre_is_no_target(provider):
+    assert where(start_forwarded_call(provider, "forward_always", "+4940198112")) == f"box {BOB}"
+
+
 def test_last_user_of_a_chain_pays(provider):
     provider.set(EVE, forward_always=MOBILE)
     invite = start_forwarded_call(provider, "forward_always", EVE)
