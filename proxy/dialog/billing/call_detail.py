@@ -51,6 +51,7 @@ from proxy.dialog.encoding.optional_fields import (
     ATTEST_FIELD,
     BRIDGE_FIELD,
     CALLED_NUMBER_FIELD,
+    CALLED_USER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
@@ -59,6 +60,7 @@ from proxy.dialog.encoding.optional_fields import (
     FORWARDED_BY_FIELD,
     FORWARDS_FIELD,
     GATEWAYS_TRIED_FIELD,
+    INVOICE_NUMBERS_FIELD,
     MEDIA_STATS_FIELD,
     ORIGID_FIELD,
     REJECTED_BY_FIELD,
@@ -233,6 +235,7 @@ def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[b
 def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     """Append the CDR fields that are omitted when they do not apply to the call."""
     p, line = encoded_dialog, _cdr_buffer
+    _add_invoice_fields_to_cdr(encoded_dialog)
     cause = read_failure_cause(encoded_dialog)
     if cause:
         _add_json_string_to_cdr(b',"cause":', cause)
@@ -282,6 +285,16 @@ def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:
     _add_json_string_to_cdr(prefix, reasons)
     cause = find_q850_cause(reasons)
     return _cdr_buffer.add(b',"q850_cause":%d' % cause) if cause else 0
+
+
+def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
+    numbers = read_optional_field_value(encoded_dialog, INVOICE_NUMBERS_FIELD)
+    separator = find_byte(numbers, 0, len(numbers), 0)
+    if separator >= 0:
+        _add_json_string_to_cdr(b',"dialled":', numbers[:separator])
+        _add_json_string_to_cdr(b',"caller_id":', numbers[separator + 1 :])
+    user = read_optional_field_value(encoded_dialog, CALLED_USER_FIELD)
+    return _add_json_string_to_cdr(b',"called_user":', user) if user else 0
 
 
 def _add_stored_json_to_cdr(prefix: bytes, stored: bytes) -> int:

@@ -68,6 +68,15 @@ class CallDetailRecord(TypedDict):
     profiles](dialogs.md#dialog-profiles-and-concurrent-call-limits)."""
     variables: dict[str, Any]
     """The dialog variables that `[dialog] cdr_variables` names."""
+    dialled: NotRequired[str]
+    """The number as the policy routed it, before a gateway's `strip`, `prefix` or `user`; after a forward, its target.
+    Like `caller_id`, it is present if the call was answered or sent to a gateway, and [if it is
+    known](#numbers-for-an-invoice)."""
+    caller_id: NotRequired[str]
+    """The caller's number as it was sent on: that in P-Asserted-Identity, else that in From. A withheld one is
+    included."""
+    called_user: NotRequired[str]
+    """The user whose phone or PBX answered, as `user@domain`."""
     cause: NotRequired[str]
     """[Why the call failed](trouble.md#causes). An answered call has one only after a fault, such as `no_ack`."""
     hangup_reason: NotRequired[str]

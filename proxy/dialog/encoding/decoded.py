@@ -138,6 +138,8 @@ class DialogRecord:
     transfer_count: bytes = declare_optional_field(optional_fields.TRANSFER_COUNT_FIELD)
     parking_state: bytes = declare_optional_field(optional_fields.PARKING_FIELD)
     answered_by_aor: bytes = declare_optional_field(optional_fields.ANSWERED_BY_FIELD)
+    invoice_numbers: bytes = declare_optional_field(optional_fields.INVOICE_NUMBERS_FIELD)
+    called_user: bytes = declare_optional_field(optional_fields.CALLED_USER_FIELD)
     remote_phones: bytes = declare_optional_field(optional_fields.REMOTE_PHONES_FIELD)
     attest: bytes = declare_optional_field(optional_fields.ATTEST_FIELD)
     origid: bytes = declare_optional_field(optional_fields.ORIGID_FIELD)

@@ -47,8 +47,10 @@ TRANSFERRED_BY_FIELD: Final = _declare(b"transferred_by")  # user@domain of the 
 GATEWAYS_TRIED_FIELD: Final = _declare(b"gateways", MergeRule.WITH_2XX)  # the names of the gateways that were tried
 # the number as sent, unless the callee is a registered phone
 CALLED_NUMBER_FIELD: Final = _declare(b"number", MergeRule.WITH_2XX)
-# the AoR of the binding that answered, if it differs from To
+# the AoR of the binding that answered, if it differs from To or the leg is marked as external
 ANSWERED_BY_FIELD: Final = _declare(b"answered_by", MergeRule.WITH_2XX)
+INVOICE_NUMBERS_FIELD: Final = _declare(b"invoice", MergeRule.WITH_2XX)  # see invoice_numbers.py
+CALLED_USER_FIELD: Final = _declare(b"called", MergeRule.WITH_2XX)  # the AoR whose contact answered, whatever To is
 # set for an emergency number, and for an anchored call with any mark of an emergency
 EMERGENCY_FIELD: Final = _declare(b"sos")
 REMOTE_PHONES_FIELD: Final = _declare(b"remote")  # see remote_phones.py

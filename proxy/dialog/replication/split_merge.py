@@ -18,6 +18,7 @@ from proxy.dialog.encoding.optional_fields import (
     FORWARDED_BY_FIELD,
     FORWARDS_FIELD,
     GATEWAYS_TRIED_FIELD,
+    INVOICE_NUMBERS_FIELD,
     MEDIA_NODE_FIELD,
     ROUTED_TWICE_FIELD,
     MergeRule,
@@ -192,7 +193,7 @@ def with_missed_forward(winner: bytes, loser: bytes) -> bytes:
         return winner
     names = [FORWARDS_FIELD, FORWARDED_BY_FIELD]
     if answered_by[-1] == called[-1] and not read_optional_field_value(winner, CALLED_NUMBER_FIELD):
-        names.append(CALLED_NUMBER_FIELD)
+        names += [CALLED_NUMBER_FIELD, INVOICE_NUMBERS_FIELD]
     for name in names:
         winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
     return winner

@@ -2,6 +2,7 @@ cimport cython
 from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
+from proxy.features.dialog_tracking.call_setup.invoice_numbers cimport encode_invoice_numbers
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
@@ -16,6 +17,8 @@ cpdef set_callee_cdr_fields(
     Address callee_address,
     int flags,
 )
+@cython.locals(numbers=bytes)
+cpdef set_invoice_numbers(Dialog dialog, ForwardingState forwarding_state, bint is_current)
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint _to_uri_matches_aor(ForwardingState forwarding_state, bytes aor) except -1
 @cython.locals(tried=list)

@@ -5,9 +5,16 @@ from __future__ import annotations
 from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.optional_fields import ANSWERED_BY_FIELD, CALLED_NUMBER_FIELD, REMOTE_PHONES_FIELD
+from proxy.dialog.encoding.optional_fields import (
+    ANSWERED_BY_FIELD,
+    CALLED_NUMBER_FIELD,
+    CALLED_USER_FIELD,
+    INVOICE_NUMBERS_FIELD,
+    REMOTE_PHONES_FIELD,
+)
 from proxy.dialog.legs.remote_phones import encode_remote_phones
 from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.call_setup.invoice_numbers import encode_invoice_numbers
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.registrar.lookup import Target
@@ -41,12 +48,21 @@ def set_callee_cdr_fields(
         dialog.staged_optional_fields = gateway_cdr_fields(forwarding_state, target)
         if target.methods:  # an earlier branch may have stored a number
             dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
-    if target.aor and not _to_uri_matches_aor(forwarding_state, target.aor):
+    if target.aor and (flags or not _to_uri_matches_aor(forwarding_state, target.aor)):
         staged = dialog.staged_optional_fields or {}
         dialog.staged_optional_fields = {**staged, ANSWERED_BY_FIELD: target.aor}
+    if target.aor:
+        dialog.queue_optional_field_for_next_write(CALLED_USER_FIELD, target.aor)
     if target.remote_binding is not None:
         phone = describe_remote_phone(forwarding_state.worker, target)
         dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones([phone]))
+
+
+def set_invoice_numbers(dialog: Dialog, forwarding_state: ForwardingState, is_current: bool) -> None:
+    """Set the numbers of the branch that has answered. If the request may have changed since, they are unknown."""
+    numbers = encode_invoice_numbers(forwarding_state) if is_current else EMPTY_BYTES
+    if numbers != dialog.get_optional_field(INVOICE_NUMBERS_FIELD):
+        dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, numbers)
 
 
 def _to_uri_matches_aor(forwarding_state: ForwardingState, aor: bytes) -> bool:

@@ -15,7 +15,7 @@ from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.dialog.view cimport DialogView
 from proxy.features.dialog_tracking.call_setup.callee_fields cimport (
-    is_gateway_or_rewritten_request_uri, set_callee_cdr_fields,
+    is_gateway_or_rewritten_request_uri, set_callee_cdr_fields, set_invoice_numbers,
 )
 from proxy.features.dialog_tracking.call_setup.moved_callers cimport RingingCallers
 from proxy.features.dialog_tracking.failover.setup_state cimport (
@@ -54,7 +54,7 @@ cdef class ForkTracker(ForkObserver):
     @cython.locals(forwarding=ForwardingState, client=Transaction, dialog=Dialog, contact=bytes, to_gateway=bint)
     cdef on_response(self, BranchEventHandler fork, int status, Message message, Branch branch)
     @cython.locals(forwarding=ForwardingState, client=Transaction, destination=Address,
-                   listener=Address, socket=bytes, flags=int)
+                   listener=Address, socket=bytes, flags=int, cdr_flags=int)
     cdef _on_initial_response(
         self, Dialog dialog, BranchEventHandler fork, Branch branch, Message message, bytes contact
     )

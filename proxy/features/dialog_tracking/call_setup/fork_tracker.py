@@ -41,6 +41,7 @@ from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_setup.callee_fields import (
     is_gateway_or_rewritten_request_uri,
     set_callee_cdr_fields,
+    set_invoice_numbers,
 )
 from proxy.features.dialog_tracking.call_setup.early_legs import (
     branch_contact_and_destination,
@@ -175,6 +176,9 @@ class ForkTracker(ForkObserver):
         flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_rewritten_request_uri(forwarding, branch.target) else 0
         if branch.is_gateway:
             flags |= LEG_FLAG_GATEWAY
+        cdr_flags = flags
+        if len(branch.target.aor) == 0:  # the caller has written To, so it must not make this leg a user's
+            flags |= LEG_FLAG_CALLEE_IS_EXTERNAL
         if forwarding is None:  # the callee retransmits its 2xx
             self._follow_caller(fork, dialog)
         elif forwarding.authenticated_caller and message.status < 200 and dialog.state < STATE_EARLY:
@@ -185,7 +189,8 @@ class ForkTracker(ForkObserver):
             )
         else:
             if forwarding is not None:
-                set_callee_cdr_fields(dialog, self.trusted_addresses, forwarding, branch.target, destination, flags)
+                set_callee_cdr_fields(dialog, self.trusted_addresses, forwarding, branch.target, destination, cdr_flags)
+                set_invoice_numbers(dialog, forwarding, not branch.failure_status)
                 if branch.is_gateway and branch.failure_status and (user := self.late_answers.find_forwarder(branch)):
                     dialog.queue_optional_field_for_next_write(FORWARDED_BY_FIELD, user)
             if self.stores_sdp:

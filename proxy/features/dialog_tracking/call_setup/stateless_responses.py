@@ -32,6 +32,7 @@ from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_setup.callee_fields import (
     is_gateway_or_rewritten_request_uri,
     set_callee_cdr_fields,
+    set_invoice_numbers,
 )
 from proxy.features.dialog_tracking.failover.setup_state import (
     StoredBranch,
@@ -126,7 +127,9 @@ def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: 
     set_callee_cdr_fields(
         dialog, call_tracker.worker.features[GatewayAndTrustedAddresses], forwarding, branch.target, source, flags
     )
-    return flags
+    if branch.target.aor:  # what is stored is that of an earlier attempt at a gateway
+        set_invoice_numbers(dialog, forwarding, False)
+    return flags if branch.target.aor else flags | LEG_FLAG_CALLEE_IS_EXTERNAL
 
 
 def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address) -> int:

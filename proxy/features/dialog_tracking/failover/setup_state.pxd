@@ -6,6 +6,7 @@ from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
+from proxy.features.dialog_tracking.call_setup.invoice_numbers cimport encode_invoice_numbers
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address

@@ -38,12 +38,14 @@ from proxy.dialog.encoding.optional_fields import (
     CALLER_REASON_FIELD,
     FAILED_ATTEMPTS_FIELD,
     FAILURE_RESPONSE_FIELD,
+    INVOICE_NUMBERS_FIELD,
     PENDING_CANCELS_FIELD,
     REMOTE_PHONES_FIELD,
     SETUP_STATE_FIELD,
 )
 from proxy.dialog.legs.remote_phones import encode_remote_phones
 from proxy.dialog.view import DialogView
+from proxy.features.dialog_tracking.call_setup.invoice_numbers import encode_invoice_numbers
 from proxy.features.dialog_tracking.failover.pending_cancels import stage_pending_cancels
 from proxy.features.home_nodes.forwarding import describe_remote_phone
 from proxy.registrar.lookup import Target, target_for
@@ -121,6 +123,7 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
     if fork.forwarding.gateways_tried is not None and dialog.staged_optional_fields is None:
         last_branch = fork.branches[-1]
         dialog.staged_optional_fields = gateway_cdr_fields(fork.forwarding, last_branch.target)
+        dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, encode_invoice_numbers(fork.forwarding))
         if last_branch.target is not fork.forwarding.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
             dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
