@@ -62,6 +62,7 @@ nav:
       - Redis, REST, ENUM and LDAP (tasks): tasks.md
       - Gateways and load balancing: gateways.md
       - SIP trunking: trunking.md
+      - Trunks for business customers: business-trunks.md
       - Least-cost routing (LCR): lcr.md
       - PBX edge proxy: edge-proxy.md
       - Asterisk: asterisk.md

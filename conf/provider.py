@@ -17,7 +17,7 @@ import sipherd
 
 COUNTRY, AREA_CODE, TIME_ZONE = "DE", "030", "Europe/Berlin"
 OURS = "+4930555"  # the prefix of our numbers
-PORTED_OUT: set[str] = set()  # those of them that another provider now serves
+PORTED_OUT = "ported-out"  # the user who has those of them that another provider now serves
 MOBILE = ("+4915", "+4916", "+4917")
 PREMIUM = ("+49900", "+49137", "+49118", "+4910")  # and those that `phonenumbers` knows, in any country
 SHORT_CODES = ("115", "116116", "116117")  # sent to a carrier as they are dialled
@@ -104,12 +104,12 @@ async def route(request: sipherd.Request, caller: sipherd.User | None) -> None:
             request.park(dialled)
     elif is_call and caller and dialled.startswith(("*", "#")):
         await run_star_code(request, caller, dialled)
-    elif callee := await request.find_user(number):
+    elif (callee := await request.find_user(number)) and callee.name != PORTED_OUT:
         request.change_uri(user=quote(number, safe="+"), host=callee.domain)
         if not (caller and request.is_same_domain):
             request.remove_auto_answer()  # only the callee's own tenant may switch on a speakerphone
         await call_user(request, callee)
-    elif is_call and caller and (number in PORTED_OUT or not number.startswith(OURS)):
+    elif is_call and caller and (callee or not number.startswith(OURS)):
         await call_carrier(request, caller, number)
     else:
         request.reply(404)  # only calls of our users go to a carrier

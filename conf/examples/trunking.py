@@ -1,91 +1,134 @@
-"""SIP trunking: IP-authenticated PBXs, a call limit per trunk, and gateway failover.
+"""SIP trunks for businesses: each customer's PBX is a user, and its contract is that user's settings.
 
-This follows OpenSIPS' trunking script step by step and fixes these problems in it:
-
-- The call count was read, compared and then incremented, so simultaneous calls could exceed the
-  limit. Here joining the profile checks the limit atomically across all workers.
-- A call on a full trunk got 486, as if the callee were busy, and some PBXs retry that at once. Here
-  it gets 503 with Retry-After.
-- Any 6xx caused failover, so a callee who declined, or just did not answer, was rung again. Here
-  failover happens only on a response timeout, 500, 502, 503 or 504, and never after ringing.
-- The trunk's caller ID was forwarded unchecked. Here it must be one of the trunk's numbers, and
-  X-Trunk is set by the server, so a trunk cannot pose as another customer.
-- Emergency calls were rejected like any other on a full trunk. Here they always go through.
-- Any response counted as an established call, although the gateway could still fail. Here the core
-  tracks the dialog state.
-
-Requires [dialog] with the profile `trunk`, trunks in group 1 of the `address` table with their call
-limit and numbers in `context_info`, and gateways in group 2: see trunking.toml.
+The PBX is known by its source address or by a password; the policy is the same for both. docs/business-trunks.md shows
+how to add a customer.
 """
+
+import re
+from typing import Literal
+
+from pydantic import BaseModel, Field
 
 import sipherd
 
-TRUNK_GROUP = 1
-GATEWAY_GROUP = 2
-GATEWAYS = ("192.0.2.50:5060", "192.0.2.51:5060", "192.0.2.52:5060")
-EMERGENCY_NUMBERS = ("112", "911")  # as in [routing] emergency; the first is sent to the gateways for urn:service:sos
-DEFAULT_CALL_LIMIT = 10  # call limit if a trunk's context_info does not start with one
-FAILOVER_STATUSES = {408, 500, 502, 503, 504}
-RESPONSE_TIMEOUT = 6.0  # seconds to wait for a gateway's first response
+COUNTRY_CODE = "49"
+OURS = "+4930555"  # the prefix of our numbers
+PORTED_OUT = "ported-out"  # the user who has those of them that another provider now serves
+
+NumberFormat = Literal["plus", "digits", "national"]  # +49305552123, 49305552123 or 0305552123
+
+
+@sipherd.user_settings
+class Trunk(BaseModel):
+    """The terms of each customer."""
+
+    channels: int = Field(10, ge=0)  # concurrent calls, in both directions
+    calls_per_second: int = Field(5, ge=1)  # outgoing
+    number_format: NumberFormat = "plus"  # in which the PBX gets numbers
+    outage_number: str = Field("", pattern=r"^(\+[1-9][0-9]{7,14})?$")  # takes the calls while the PBX is down
+
+
+@sipherd.on_request("REGISTER")
+async def register(request: sipherd.Request) -> None:
+    """Store the contact of a PBX that has a password."""
+    if await request.authorize():
+        request.save()
 
 
 @sipherd.on_request("INVITE")
-async def on_invite(request: sipherd.Request) -> None:
-    """Accept a call from a trunk, up to the trunk's limit."""
-    trunk = request.check_source_address(TRUNK_GROUP)
-    if trunk is None:
-        request.reply(403, "Not from trunk" if is_from_gateway(request) else "Forbidden")
+async def call(request: sipherd.Request) -> None:
+    """Accept calls from the carriers and the customers."""
+    claimed = request.from_uri.user  # `authorize` replaces a number that it cannot verify
+    if not request.is_for_us:
+        request.reply(403)
+    elif request.gateway:
+        await route(request, None)
+    elif customer := await request.authorize():  # also a customer who forwards or transfers a call
+        terms: Trunk = customer.settings
+        if not request.rate_limit(f"cps {customer.aor}", terms.calls_per_second, "SECOND"):
+            request.reply(503, "Too Many Calls per Second", headers={"Retry-After": "1"})
+        elif not request.join_profile("trunk", customer.aor, limit=terms.channels):
+            request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
+        else:
+            await screen(request, customer, to_e164(claimed))
+            await route(request, customer)
+
+
+async def screen(request: sipherd.Request, customer: sipherd.User, claimed: str) -> None:
+    """Present a verified caller ID in E.164 format, in whichever format the PBX has sent it."""
+    request.screen_caller_id()
+    owner = None if request.transferred_by or not claimed.startswith("+") else await request.find_user(claimed)
+    number = to_e164(presented_number(request))
+    if owner and owner.aor == customer.aor and number == customer.name:  # no other header had a verified number
+        number = claimed
+    if number.startswith("+") and number != presented_number(request):
+        request.screen_caller_id(number)
+
+
+async def route(request: sipherd.Request, payer: sipherd.User | None) -> None:
+    """Route by the dialled number. `payer` is None if a carrier has sent the call."""
+    request.create_dialog("Pp")  # ping both parties, and end the call if one is gone
+    number = to_e164(request.uri.user)
+    if payer and request.is_emergency:
+        await request.relay_to("carriers")
+    elif (callee := await request.find_user(number)) and callee.name != PORTED_OUT:
+        await call_customer(request, callee, number, payer)
+    elif payer and number.startswith("+") and (callee or not number.startswith(OURS)):
+        request.change_uri(user=number)
+        await request.relay_to("carriers")
+    else:
+        request.reply(404)
+
+
+async def call_customer(
+    request: sipherd.Request, customer: sipherd.User, number: str, payer: sipherd.User | None
+) -> None:
+    """Call a customer's PBX, then its spare, and if both are down the outage number."""
+    terms: Trunk = customer.settings
+    if not request.join_profile("trunk", customer.aor, limit=terms.channels):
+        request.reply(486, "Trunk Full")
         return
-    if not request.uri.user:
-        request.reply(484, "Address Incomplete")
-        return
-    name = request.source.host
-    limit, *numbers = trunk.context_info.split() or [""]
-    call_limit = int(limit) if limit.isdecimal() else DEFAULT_CALL_LIMIT
-    if not is_within_limit(request, name, call_limit):
-        request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
-        return
-    request.screen_caller_id(numbers[0] if numbers else "", allowed=numbers)
-    request.headers["X-Trunk"] = name
-    await relay_to_gateways(request)
+    if not (payer and request.is_same_domain):
+        request.remove_auto_answer()
+    caller = to_e164(presented_number(request))
+    if caller.startswith("+") and terms.number_format != "plus":
+        request.screen_caller_id(from_e164(caller, terms.number_format))
+    request.change_uri(user=number, host=customer.domain)
+    request.values["called"] = from_e164(number, terms.number_format)
+    result = await request.relay(await request.lookup_number())
+    is_down = result.response is None or result.status in (408, 500, 502, 503, 504)
+    if is_down and not result.had_ringing and terms.outage_number:
+        await request.forward(terms.outage_number, by=customer, reason="unavailable")
+    else:
+        await request.follow_redirect(result)
 
 
-def is_within_limit(request: sipherd.Request, trunk: str, limit: int) -> bool:
-    """Count the call for its trunk. Only a call to an emergency number may exceed the limit."""
-    if not request.join_profile("trunk", trunk, limit=limit):
-        return False
-    # A trusted address can also mark any other call as an emergency, in To or Resource-Priority.
-    number = request.uri.user.partition(";")[0].removeprefix("+")
-    is_only_marked = (
-        request.is_emergency and not str(request.uri).startswith("urn:service:sos") and number not in EMERGENCY_NUMBERS
-    )
-    return not is_only_marked or request.profile_size("trunk", trunk) <= limit
+@sipherd.on_branch
+def format_called_number(request: sipherd.Request, branch: sipherd.Branch) -> None:
+    """Give each of a customer's PBXs the called number in the agreed format."""
+    if branch.aor and not request.in_dialog and to_e164(branch.uri.user) == to_e164(request.values.get("called", "")):
+        branch.uri = branch.uri.replace(user=request.values["called"])
 
 
-@sipherd.on_in_dialog()
-async def reject_unless_from_trunk_or_gateway(request: sipherd.Request) -> None:
-    """Accept in-dialog requests only from trunks and gateways."""
-    if request.check_source_address(TRUNK_GROUP) is None and not is_from_gateway(request):
-        request.reply(403, "Forbidden")
+def presented_number(request: sipherd.Request) -> str:
+    """Return the number in P-Asserted-Identity, or else in From."""
+    asserted = re.search(r"(?:sips?|tel):([^@;>]*)", request.headers.get("P-Asserted-Identity", ""))
+    return asserted[1] if asserted else request.from_uri.user
 
 
-@sipherd.on_reply
-def mark_call_as_ringing(request: sipherd.Request, reply: sipherd.Reply) -> None:
-    """Record that the call has rung, which prevents failover to the next gateway."""
-    if 180 <= reply.status <= 189:
-        request.values["rang"] = True
+def to_e164(number: str) -> str:
+    """Convert a number in any of the formats. Extensions and short codes stay as they are."""
+    match = re.fullmatch(r"(\+|00|0|)([1-9][0-9]{5,19})", number.partition(";")[0])
+    if match is None:
+        return number
+    return f"+{COUNTRY_CODE}{match[2]}" if match[1] == "0" else f"+{match[2]}"
 
 
-async def relay_to_gateways(request: sipherd.Request) -> None:
-    """Try the gateways in order until one accepts the call."""
-    number = request.uri.user if request.uri.scheme in ("sip", "sips") else EMERGENCY_NUMBERS[0]
-    for gateway in GATEWAYS:
-        result = await request.relay(f"sip:{number}@{gateway}", response_timeout=RESPONSE_TIMEOUT)
-        if result.status not in FAILOVER_STATUSES or "rang" in request.values or request.cancelled:
-            return
-    request.reply(500, "All gateways are down")
-
-
-def is_from_gateway(request: sipherd.Request) -> bool:
-    """Return True if the request comes from one of the gateways."""
-    return request.check_source_address(GATEWAY_GROUP) is not None
+def from_e164(number: str, number_format: NumberFormat) -> str:
+    """Convert a number in E.164 format to a customer's format."""
+    if number_format == "plus" or not number.startswith("+"):
+        return number
+    if number_format == "digits":
+        return number[1:]
+    is_national = number.startswith(f"+{COUNTRY_CODE}")
+    return "0" + number.removeprefix(f"+{COUNTRY_CODE}") if is_national else "00" + number[1:]

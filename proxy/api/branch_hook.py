@@ -32,3 +32,7 @@ class BranchHook(Feature):
             if target not in earlier_targets:
                 gateway_name = gateways.get(target)
                 self._handler(request, target, None if gateway_name is None else gateway_name.decode())
+                spare = target.fallback_outbound_flow
+                while spare is not None and spare.is_fixed_contact:  # unlike another flow, it has its own URI
+                    self._handler(request, spare, None)
+                    spare = spare.fallback_outbound_flow

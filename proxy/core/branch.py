@@ -38,6 +38,7 @@ from proxy.transaction.states import TransactionState
 _PREFERRED_4XX_STATUSES = (401, 407, 415, 420, 484)
 CHALLENGE_STATUSES = (401, 407)
 STATUS_FLOW_FAILED = 430  # RFC 5626 §11.6
+DEFAULT_FAILOVER_STATUSES = frozenset({408, 500, 502, 503, 504})  # of a gateway or a fixed contact
 _UNREACHABLE_STATUSES = (408, STATUS_FLOW_FAILED)
 
 

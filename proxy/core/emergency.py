@@ -57,6 +57,8 @@ class EmergencyMatcher:
 
     def has_emergency_request_uri(self, request: Message) -> bool:
         """Return True if the Request-URI, as it was received, is an emergency number or URN."""
+        if request.has_prefixed_emergency_number:
+            return True
         return self._matches_uri(request.request_uri, 0, len(request.request_uri))
 
     def _matches_uri(self, data: bytes, start: int, end: int) -> bool:

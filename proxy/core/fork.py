@@ -16,7 +16,7 @@ import cython
 
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import rounded_timeout_s
-from proxy.core.branch import STATUS_FLOW_FAILED, Branch, group_by_q
+from proxy.core.branch import DEFAULT_FAILOVER_STATUSES, STATUS_FLOW_FAILED, Branch, group_by_q
 from proxy.core.branch_states import (
     CALLING,
     CANCEL_TIMEOUT_TIMER_ID,
@@ -505,7 +505,10 @@ class Fork(ResponseContext):
         if not self.final_status:
             branch.response = message
             branch.failure_response = EMPTY_BYTES if message is None else message.data
-        if (message is None or status == STATUS_FLOW_FAILED) and not branch.is_failover_stopped:
+        is_unreachable = message is None or status == STATUS_FLOW_FAILED
+        if branch.target.is_fixed_contact:
+            is_unreachable = (is_unreachable or status in DEFAULT_FAILOVER_STATUSES) and not branch.ringing_since
+        if is_unreachable and not branch.is_failover_stopped:
             if branch.target.fallback_outbound_flow is not None:
                 self._try_next_outbound_flow(branch, now)
             elif branch.target.push_notification_data is not None:

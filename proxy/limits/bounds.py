@@ -108,6 +108,8 @@ USER_DB_LOOKUP_TIMEOUT_SECONDS: Final = 2.0
 # how long `User.change` waits for the database and the other nodes
 USER_SETTINGS_CHANGE_TIMEOUT_SECONDS: Final = 6.0
 MAX_USER_SETTINGS_BYTES: Final = 4_096  # of JSON per user
+MAX_SOURCE_ADDRESSES: Final = 64  # per user
+MAX_FIXED_CONTACTS: Final = 4  # per user; each that is down delays a call
 # requests per worker waiting for the same user lookup
 MAX_REQUESTS_AWAITING_USER_LOOKUP: Final = 64
 MAX_GATEWAY_TABLE_ROWS: Final = 4_096  # gateways whose state is stored

@@ -641,6 +641,10 @@ INVALID_USER_SETTINGS: Final = declare_counter("sipherd:invalid_user_settings")
 """Times that the policy got a default in place of a stored setting that its model rejects."""
 USER_SETTINGS_CHANGES: Final = declare_counter("sipherd:user_settings_changes")
 """Changes of settings that the policy has stored with `User.change`."""
+AUTH_ACCEPTED_BY_ADDRESS: Final = declare_counter("sipherd:auth_accepted_by_address")
+"""Requests that a user's source address has authenticated in place of a digest."""
+TRUNK_VALUES_IGNORED: Final = declare_counter("sipherd:trunk_values_ignored")
+"""Source addresses, fixed contacts and number blocks that were not loaded, because they are invalid or did not fit."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

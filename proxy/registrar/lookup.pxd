@@ -43,6 +43,7 @@ cdef class Target:
     cdef public object push_notification_data
     cdef readonly bytes aor, source_hosts_of_register
     cdef public int uri_source_flags
+    cdef readonly bint is_fixed_contact
 
 
 @cython.locals(payload=bytes, targets=list, count=Py_ssize_t, _=Py_ssize_t, offset=Py_ssize_t,
@@ -64,3 +65,6 @@ cpdef bint has_tls_transport(bytes address) except -1
 cpdef bint has_live_binding(SharedHashTable table, bytes aor_key, unsigned int now) except -1
 @cython.locals(target=Target)
 cpdef Target target_for(bytes uri, bytes next_hop=*, bytes socket=*)
+@cython.locals(target=Target)
+cpdef Target target_for_fixed_contact(bytes uri, bytes aor, double response_timeout_s)
+cpdef link_spare_contact(Target target, Target spare)

@@ -25,7 +25,7 @@ from proxy.registrar.layout import (
     SOCKET_STRING_INDEX,
     TARGET_FROM_REGISTRATION_FLAG,
 )
-from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
+from proxy.registrar.methods import ALL_METHODS_MASK, METHOD_BITS, OTHER_METHOD_BIT
 from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX, PushRecipient, read_binding_push_data
 from proxy.registrar.record import (
     binding_count,
@@ -53,7 +53,7 @@ class Target:
     """A destination for a request: a registered contact or a plain URI, with its routing.
 
     Attributes:
-        fallback_outbound_flow: Another flow to the same phone (RFC 5626), tried if this one fails.
+        fallback_outbound_flow: Another flow to the same phone (RFC 5626) or a spare contact, tried if this one fails.
         next_hop: A SIP URI to send to instead of `uri`, or b"".
         socket: The listener to send from, as `host:port`; b"" selects one automatically.
         headers: Extra header lines for this target only.
@@ -88,6 +88,7 @@ class Target:
     # the hosts that its REGISTER passed; empty if the target leads back to the source
     source_hosts_of_register: bytes
     uri_source_flags: int  # who supplied the URI (layout.py)
+    is_fixed_contact: bool  # the operator has provisioned it for a user
 
     def __repr__(self) -> str:
         return f"<Target {self.uri!r} q={self.q} received={self.received!r}>"
@@ -182,6 +183,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.fallback_outbound_flow = target.remote_binding = None
     target.push_notification_data = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
+    target.is_fixed_contact = False
     target.source_hosts_of_register = read_source_hosts_of_binding(payload, offset)
     target.uri_source_flags = TARGET_FROM_REGISTRATION_FLAG if target.source_hosts_of_register else 0
     return target
@@ -241,6 +243,7 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target.received = target.path = target.headers = target.our_name = b""
     target.aor = target.source_hosts_of_register = b""
     target.uri_source_flags = 0
+    target.is_fixed_contact = False
     target.next_hop = next_hop
     target.socket = socket
     target.q = DEFAULT_Q
@@ -251,3 +254,18 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target.fallback_outbound_flow = target.remote_binding = None
     target.push_notification_data = target.removed_headers = None
     return target
+
+
+def target_for_fixed_contact(uri: bytes, aor: bytes, response_timeout_s: float) -> Target:
+    """Return the target for a contact that the operator has provisioned for the user `aor`."""
+    target = target_for(uri)
+    target.aor = aor
+    target.methods = ALL_METHODS_MASK
+    target.response_timeout_s = response_timeout_s
+    target.is_fixed_contact = True
+    return target
+
+
+def link_spare_contact(target: Target, spare: Target) -> None:
+    """Have `spare` tried if the fixed contact `target` fails."""
+    target.fallback_outbound_flow = spare

@@ -71,6 +71,7 @@ cdef class Message:
     cdef readonly int body_end
     cdef readonly int header_count
     cdef readonly int via_count
+    cdef public bint has_prefixed_emergency_number
     cdef Uri _parsed_request_uri
     cdef Via _via
     cdef unsigned long long _present_headers_mask

@@ -99,6 +99,7 @@ class Message:
     _first_line_by_header_id: list[int]
     _last_line_by_header_id: list[int]
     _present_headers_mask: int
+    has_prefixed_emergency_number: bool  # set once the sender's tech prefix is known to precede one
     _parsed_request_uri: Uri | None
     _via: Via | None
 
@@ -109,6 +110,7 @@ class Message:
         self.max_forwards = self.content_length = -1
         if not cython.compiled:
             self._parsed_request_uri = self._via = None
+            self.has_prefixed_emergency_number = False
             self.status = self.cseq = self.header_count = self._present_headers_mask = 0
             self.header_id, self.name_start, self.value_start = [0] * 128, [0] * 129, [0] * 128
             self.value_end, self._next_line_of_same_header = [0] * 128, [0] * 128

@@ -173,6 +173,9 @@ subscriber_table = _table(
     Column("suspended", SmallInteger, nullable=True, info={"optional": True}),
     Column("pbx", SmallInteger, nullable=True, info={"optional": True}),
     Column("settings", Text, nullable=True, info={"optional": True}),  # a JSON object
+    # lists, separated by spaces; not in `address`, because older versions would trust them there
+    Column("addresses", Text, nullable=True, info={"optional": True}),
+    Column("contacts", Text, nullable=True, info={"optional": True}),
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )

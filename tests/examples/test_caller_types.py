@@ -23,8 +23,8 @@ OUTSIDE, INSIDE = "198.51.100.7:40001", "192.168.1.5:5060"
 CALLEE = "203.0.113.8:5062"  # callee of the default policy, also behind NAT
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
 NUMBER = "sip:+4930123456@example.com"
-AUTHENTICATING_POLICIES = ("residential", "spending_caps", "two_carriers")
-IP_AUTH_POLICIES = ("least_cost", "trunking")
+AUTHENTICATING_POLICIES = ("residential", "spending_caps", "trunking", "two_carriers")
+IP_AUTH_POLICIES = ("least_cost",)
 EMERGENCY_URIS = ["sip:112@example.com", "urn:service:sos"]
 NAMED, WITHHELD = "sip:alice@example.com", "sip:anonymous@anonymous.invalid"
 

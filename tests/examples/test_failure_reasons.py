@@ -74,8 +74,9 @@ def callee_is_busy() -> str:
 
 
 def over_the_limit() -> str:
-    kit = kit_of("trunking", profiles=["trunk"])
-    kit.add_address(1, "192.0.2.1", info="1")
+    kit = kit_of("trunking", users={}, profiles=["trunk"], gateways=CARRIERS)
+    kit.add_trunk("alice@example.com", addresses=["192.0.2.1"])
+    kit.users.settings["alice@example.com"] = {"channels": 1}
     for _ in range(2):
         kit.request("INVITE", "sip:4930123@example.com")
     return history_texts(kit, b"alice")[0]

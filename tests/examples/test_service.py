@@ -133,8 +133,8 @@ def test_ported_number_rings_its_owner_and_has_the_owners_mailbox(provider, owne
         assert (where(voicemail), diversions(voicemail)) == (f"box {owner}", [f"{owner} user-busy"])
 
 
-def test_number_that_is_ported_out_goes_to_a_carrier(tmp_path):
-    provider = Provider(tmp_path, tutorial_policy().replace("= set()  #", '= {"+4930555199"}  #'))
+def test_number_that_is_ported_out_goes_to_a_carrier(provider):
+    provider.add_trunk("ported-out@example.com", numbers=["+4930555199"])
     assert [where(provider.dial("555199")), where(provider.call_in("+4930555199"))] == ["north +4930555199", 404]
 
 

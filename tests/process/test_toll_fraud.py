@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import select
-import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -14,8 +11,9 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.tutorial import lift_barring
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
-from tests.support.servers.process_harness import START_TIMEOUT_S, wait_for
+from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
+from tests.support.servers.udp_network import UdpNetwork
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
@@ -23,39 +21,18 @@ MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "sou
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
 
 
-class Provider:
+class Provider(UdpNetwork):
     """The tutorial's server, and user agents that talk to it over UDP."""
 
     def __init__(self, machine: Machine) -> None:
+        super().__init__((machine.address, machine.port))
         self.machine = machine
-        self.sockets: dict[Agent, socket.socket] = {}
         port = machine.port
         self.carrier, self.voicemail = (Agent(self, at, port=port) for at in (SOUTH, VOICEMAIL))
         self.alice, self.bob, self.dave = (
             Agent(self, f"127.0.3.{index}", user, "example.com", port)
             for index, user in enumerate((ALICE, BOB, DAVE), 1)
         )
-
-    def attach(self, agent: Agent) -> None:
-        """Open the agent's socket."""
-        self.sockets[agent] = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self.sockets[agent].bind((agent.host, self.machine.port))
-
-    def send(self, agent: Agent, data: bytes) -> None:
-        """Send a message to the server."""
-        self.sockets[agent].sendto(data, (self.machine.address, self.machine.port))
-
-    def until(self, condition: Callable[[], Any]) -> Any:
-        """Deliver messages until `condition` returns something."""
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while True:
-            ready = select.select([*self.sockets.values()], [], [], 0.02)[0]
-            for agent, sock in self.sockets.items():
-                if sock in ready:
-                    agent.receive(sock.recv(65_535))
-            if not ready and (result := condition()):
-                return result
-            assert time.monotonic() < deadline
 
     def ctl(self, arguments: str) -> str:
         """Return what a command prints."""

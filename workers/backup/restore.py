@@ -41,6 +41,7 @@ from workers.tables.users import (
     DB_QUERY_CACHE_FILE,
     DIALPLAN_LIST_FILE,
     DOMAIN_AND_ADDRESS_LISTS_FILE,
+    TRUNK_TABLE_FILE,
     USER_DIRECTORY_FILE,
 )
 
@@ -49,6 +50,7 @@ _DATABASE_CACHES: Final = (
     DOMAIN_AND_ADDRESS_LISTS_FILE,
     DIALPLAN_LIST_FILE,
     USER_DIRECTORY_FILE,
+    TRUNK_TABLE_FILE,
     "gateways-*.book",
 )
 _MIRROR_BY_TABLE_ID: Final = {

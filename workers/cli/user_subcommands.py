@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 USER_SUBCOMMANDS: Final[list[Subcommand]] = []
 register_subcommand = partial(add_subcommand, USER_SUBCOMMANDS)
 _NUMBER_ARGUMENT: Final = declare_argument("number", help="NUMBER in the user's domain, or NUMBER@DOMAIN")
+_ADDRESS_ARGUMENT: Final = declare_argument("address", help="IP or IP/MASK, or with a tech prefix PREFIX@IP")
+_CONTACT_ARGUMENT: Final = declare_argument("contact", help="a SIP URI, such as sip:192.0.2.7:5060")
 _FORCE_ARGUMENT: Final = declare_argument(
     "--force", action="store_true", help="accept a domain that is not served, or a number that another tenant has"
 )
@@ -51,11 +53,19 @@ def show_user(user: str, as_json: bool, config: Path) -> None:
         print(*format_result_lines(report), sep="\n")
 
 
-@register_subcommand("user add", SIP_USER_ARGUMENT, _FORCE_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
-def add_user(user: str, force: bool, as_json: bool, config: Path) -> None:
+@register_subcommand(
+    "user add",
+    SIP_USER_ARGUMENT,
+    declare_argument("--pbx", action="store_true", help="make it a PBX account, which is called by its numbers"),
+    declare_argument("--no-password", action="store_true", help="for a trunk that only its address authenticates"),
+    _FORCE_ARGUMENT,
+    JSON_ARGUMENT,
+    CONFIG_ARGUMENT,
+)
+def add_user(user: str, pbx: bool, no_password: bool, force: bool, as_json: bool, config: Path) -> None:
     """Add a user. The password is prompted for, or read from stdin. Exit status 1 if the user has another one."""
     with _opening_account(user, as_json, config) as account:
-        account.add(read_password(), force)
+        account.add(None if no_password else read_password(), pbx, force)
 
 
 @register_subcommand("user remove", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
@@ -130,7 +140,7 @@ def set_password(user: str, as_json: bool, config: Path) -> None:
     "user add-number", SIP_USER_ARGUMENT, _NUMBER_ARGUMENT, _FORCE_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT
 )
 def add_number(user: str, number: str, force: bool, as_json: bool, config: Path) -> None:
-    """Give a user a further number (an alias). Exit status 1 if another user has it."""
+    """Give a user an alias: a further number, or a block such as '+49305552*'. Exit status 1 if another user has it."""
     with _opening_account(user, as_json, config) as account:
         account.load().add_number(number, force)
 
@@ -140,6 +150,34 @@ def remove_number(user: str, number: str, as_json: bool, config: Path) -> None:
     """Take a further number from a user."""
     with _opening_account(user, as_json, config) as account:
         account.load().remove_number(number)
+
+
+@register_subcommand("user add-address", SIP_USER_ARGUMENT, _ADDRESS_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def add_address(user: str, address: str, as_json: bool, config: Path) -> None:
+    """Let a source address authenticate a user without a password. Exit status 1 if another user has it."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().add_address(address)
+
+
+@register_subcommand("user remove-address", SIP_USER_ARGUMENT, _ADDRESS_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def remove_address(user: str, address: str, as_json: bool, config: Path) -> None:
+    """Take a source address from a user. Current calls continue."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().remove_address(address)
+
+
+@register_subcommand("user add-contact", SIP_USER_ARGUMENT, _CONTACT_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def add_contact(user: str, contact: str, as_json: bool, config: Path) -> None:
+    """Send a user's calls to a PBX that does not register. Each further contact is a spare."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().add_contact(contact)
+
+
+@register_subcommand("user remove-contact", SIP_USER_ARGUMENT, _CONTACT_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def remove_contact(user: str, contact: str, as_json: bool, config: Path) -> None:
+    """Take a fixed contact from a user. Current calls continue."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().remove_contact(contact)
 
 
 @contextmanager

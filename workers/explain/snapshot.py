@@ -79,6 +79,8 @@ def take_snapshot(runtime_dir: Path) -> NodeSnapshot:
     config = memory.revision.config
     specs = [spec for spec in build_script_table_file_specs(config) if spec.shared_tables_field_name in config.tables]
     hash_tables = {}
+    if config.auth.enabled and (runtime_dir / _SPECS["trunks"].file_name).exists():
+        specs.append(_SPECS["trunks"])
     for spec in (*specs, *(_SPECS[name] for name in _HASH_TABLES)):
         header, records = export_table(_open_table(spec, config))
         hash_tables[spec.file_name.removesuffix(".table")] = TableState(header, list(records))

@@ -17,6 +17,7 @@ from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.directory_rows import settings_text
 from workers.storage.query_handlers import read_user_flags
+from workers.storage.trunk_rows import read_trunk_lists
 
 _RECORDS_PER_PORTION: Final = 50  # a portion must fit into a message between nodes
 _CREDENTIAL_COLUMNS: Final = ("password", "ha1", "ha1_sha256")
@@ -70,6 +71,8 @@ class CommittedChange(BaseModel):
                 records += [name, read_user_flags(row), *(str(row.get(each) or "") for each in _CREDENTIAL_COLUMNS)]
                 if settings := settings_text(row.get("settings")):  # else the checksum is that of older versions
                     records.append(settings)
+                if any((lists := read_trunk_lists(row)).values()):
+                    records.append(lists)
             if has_aliases:
                 records.append(AliasStore(connection, config, ChangedRecords()).get(f"{name}@{domain}"))
         for resource in API_RESOURCES_BY_NAME.values():

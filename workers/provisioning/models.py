@@ -12,7 +12,8 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from proxy.features.auth.address_groups import parse_address_row
-from proxy.limits.bounds import MAX_PASSWORD_BYTES
+from proxy.features.auth.trunk_values import parse_fixed_contact, parse_source_address
+from proxy.limits.bounds import MAX_FIXED_CONTACTS, MAX_PASSWORD_BYTES, MAX_SOURCE_ADDRESSES
 from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import validate_sip_uri
 from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_listener
@@ -49,6 +50,14 @@ RouteId = Annotated[str, Field(pattern=f"^{_ROUTE_GROUP_REGEX}/{_ROUTE_PREFIX_RE
 PrintableText = Annotated[str, Field(pattern=_PRINTABLE_REGEX), AfterValidator(str.strip)]
 
 
+SourceAddressText = Annotated[str, Field(max_length=64), AfterValidator(lambda text: str(parse_source_address(text)))]
+FixedContactText = Annotated[str, Field(max_length=255), AfterValidator(parse_fixed_contact)]
+
+
+def _without_repeats(items: list[str]) -> list[str]:
+    return [*dict.fromkeys(items)]
+
+
 def _validate_ip(value: str) -> str:
     parse_address_row([None, value.encode(), None, None, None, None, None])
     return value
@@ -75,7 +84,7 @@ class RequestBody(BaseModel):
 
 
 class User(RequestBody):
-    """A subscriber's credentials and settings. A new user needs `password` or `ha1`."""
+    """A subscriber. A new one needs `password` or `ha1`, unless it has `addresses` or `contacts`."""
 
     password: Annotated[str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
@@ -93,6 +102,16 @@ class User(RequestBody):
     pbx: bool = Field(default_factory=bool)
     """A PBX account gets the dialled alias in the Request-URI, and may forward calls. If omitted, it is kept."""
 
+    addresses: Annotated[list[SourceAddressText], AfterValidator(_without_repeats)] = Field(
+        default_factory=list, max_length=MAX_SOURCE_ADDRESSES, examples=[["192.0.2.7"]]
+    )
+    """The source addresses that authenticate the user, each as `[PREFIX@]IP[/MASK]`. If omitted, they are kept."""
+
+    contacts: Annotated[list[FixedContactText], AfterValidator(_without_repeats)] = Field(
+        default_factory=list, max_length=MAX_FIXED_CONTACTS, examples=[["sip:192.0.2.7:5060"]]
+    )
+    """The SIP URIs of the user's PBX and its spares, which need not register. If omitted, they are kept."""
+
     settings: dict[str, Any] = Field(default_factory=dict)
     """Values of the settings that the policy declares. Those omitted are kept, and null restores a default."""
 
@@ -101,7 +120,7 @@ class User(RequestBody):
 
 
 class Alias(RequestBody):
-    """A second address of a user, such as a DID."""
+    """A second address of a user, such as a DID. One that ends in `*`, such as `+49305552*`, is a number block."""
 
     user: UserId = Field(examples=["alice@example.com"])
     """The user who receives the calls, who must exist."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
@@ -11,6 +13,7 @@ from sqlalchemy import Connection, inspect
 
 from proxy.errors import ExitStatus, SipherdError
 from proxy.features.auth.directory_records import is_public_number
+from proxy.features.auth.trunk_values import is_number_block, parse_fixed_contact, parse_source_address
 from proxy.storage import schema
 from workers.provisioning.commands import CommandSender
 from workers.provisioning.confirmation import CommittedChange
@@ -23,6 +26,7 @@ from workers.provisioning.settings_text import (
     require_settings_schema,
 )
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, RecordJson
+from workers.provisioning.trusted_overlap import find_trusted_overlap
 from workers.provisioning.user_stores import AliasStore, UserStore
 from workers.runtime.command_report import Report
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
@@ -30,9 +34,11 @@ from workers.settings.sections import Config
 from workers.storage.aliases import address_in_row, aliases_of, read_rows_by_name
 from workers.storage.directory_rows import settings_text
 from workers.storage.setup import filter_writable_database_urls, open_database, report_database_errors
-from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, find_user, read_served_domains
+from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, find_user, lock_user, read_served_domains
+from workers.storage.trunk_rows import TRUNK_COLUMNS
 
 _ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup", b"find_user")
+_FIELD_PREFIX: Final = re.compile(r"^(?:id: |addresses: |settings\.|settings: )")
 
 ResultT = TypeVar("ResultT")
 
@@ -71,9 +77,13 @@ class UserAccount:
             return record
         has_aliases = inspect(connection).has_table(AliasStore.table_name)
         alias = AliasStore(connection, self._config, ChangedRecords()).get(self.id) if has_aliases else None
+        name, _, domain = self.id.rpartition("@")
+        if has_aliases and alias is None and name.removeprefix("+").isdigit():
+            aliases = AliasStore(connection, self._config, ChangedRecords())
+            blocks = (f"{name[:length]}*" for length in range(len(name), 0, -1))
+            alias = next(filter(None, (aliases.get(f"{x}@{domain}") for x in blocks if is_number_block(x))), None)
         if alias and by_number and (record := users.get(alias["user"])):
             return record
-        name = self.id.rpartition("@")[0]
         others = [f"{name}@{domain}" for domain in self._config.node.domains if users.get(f"{name}@{domain}")]
         hint = f": it is a number of {alias['user']}" if alias else "".join(f", but {x} does" for x in others[:1])
         raise SipherdError(f"user {self.id} does not exist{hint}")
@@ -84,6 +94,7 @@ class UserAccount:
         aliases = self._run(self._config.storage.sql_urls[0], lambda connection: aliases_of(connection, address))
         report = {"user": self.id, **{name: self._record[name] for name in ("suspended", "pbx", "algorithms")}}
         report["numbers"] = sorted(map("@".join, aliases))
+        report |= {column: self._record[column] for column in TRUNK_COLUMNS if self._record[column]}
         if (phones := self._send(self._config, "ul_show_contact", {"table_name": "location", "aor": self.id})) is None:
             return report
         report["phones"] = [
@@ -140,20 +151,27 @@ class UserAccount:
         )
         self._report.say(f"{self.id} has {', '.join(texts)}.")
 
-    def add(self, password: str, is_forced: bool) -> None:
-        """Create the user. An existing one must have this password already."""
+    def add(self, password: str | None, is_pbx: bool, is_forced: bool) -> None:
+        """Create the user, with None as one without a password. An existing one must have this password already."""
         if not is_forced:
             self._require_served_domain(self.id)
 
         def write(connection: Connection, changes: ChangedRecords) -> None:
             store = UserStore(connection, self._config, changes)
-            exists = store.get(self.id) is not None
+            exists = (record := store.get(self.id)) is not None
             if not exists and not is_forced:
                 self._require_unused_number(connection, self.id, is_for_new_user=True)
             before = self._compute_checksum(connection, self.id)
-            store.put([ApiWriteOperation(self.id, User(password=password))])
+            if password is not None:
+                store.put([ApiWriteOperation(self.id, User(password=password))])
+            elif record is None:
+                store.put([ApiWriteOperation(self.id, User(addresses=[]))])
+            elif record["algorithms"]:
+                raise SipherdError(f"{self.id} exists, and has a password")
             if exists and before != self._compute_checksum(connection, self.id):
                 raise SipherdError(f"{self.id} exists, and has another password: use `sipherd user set-password`")
+            if is_pbx:
+                store.put([ApiWriteOperation(self.id, User(pbx=True))])
 
         has_changed = self._change(write, self.id)
         self._report.say(f"{self.id} is added." if has_changed else f"{self.id} exists already.")
@@ -178,7 +196,8 @@ class UserAccount:
     def resume(self) -> None:
         """End a suspension."""
         self._put_user(suspended=False)
-        self._report.say(f"{self.id} can call again, and receives calls once a phone has registered.")
+        when = "" if self._record["contacts"] else " once a phone has registered"
+        self._report.say(f"{self.id} can call again, and receives calls{when}.")
 
     def set_password(self, password: str) -> None:
         """Replace the credentials."""
@@ -191,9 +210,58 @@ class UserAccount:
 
         self._change(write, self.id)
 
+    def add_address(self, text: str) -> None:
+        """Add a source address, unless another user has it."""
+        with _explaining_problems():
+            address = parse_source_address(text)
+        self._edit_list("addresses", lambda items: [*items, str(address)])
+        if trusted := self._run(self._config.storage.sql_urls[0], partial(find_trusted_overlap, self._config, address)):
+            self._report.warn(
+                f"{address.network} includes {trusted}, which gets withheld numbers, and which the policy may accept "
+                "without authorize(). Remove it there, unless the customer is also your carrier"
+            )
+        self._report.say(f"{self.id} can call from {address}.")
+
+    def remove_address(self, text: str) -> None:
+        """Remove one of the user's source addresses."""
+        with _explaining_problems():
+            address = text if text in self._record["addresses"] else str(parse_source_address(text))
+        self._remove_from_list("addresses", address)
+
+    def add_contact(self, text: str) -> None:
+        """Add a fixed contact, as the last spare if the user has one already."""
+        with _explaining_problems():
+            contact = parse_fixed_contact(text)
+        self._edit_list("contacts", lambda items: [*items, contact])
+        self._report.say(f"{self.id} is called at {', else at '.join(self.load()._record['contacts'])}.")
+
+    def remove_contact(self, text: str) -> None:
+        """Remove one of the user's fixed contacts."""
+        with _explaining_problems():
+            contact = text if text in self._record["contacts"] else parse_fixed_contact(text)
+        self._remove_from_list("contacts", contact)
+
+    def _remove_from_list(self, column: str, item: str) -> None:
+        has_changed = self._edit_list(column, lambda items: [each for each in items if each != item])
+        others = "" if has_changed else "".join(f", but {each}" for each in self._record[column][:1])
+        self._report.say(f"{self.id} {'no longer has' if has_changed else 'does not have'} {item}{others}.")
+
+    def _edit_list(self, column: str, edit: Callable[[list[str]], list[str]]) -> bool:
+        def write(connection: Connection, changes: ChangedRecords) -> None:
+            store = UserStore(connection, self._config, changes)
+            lock_user(connection, self._record["username"], self._record["domain"])
+            if (record := store.get(self.id)) is None:
+                raise SipherdError(f"user {self.id} does not exist")
+            store.put([ApiWriteOperation(self.id, User.model_validate({column: edit(record[column])}))])
+
+        return self._change(write, self.id)
+
     def add_number(self, number: str, is_forced: bool) -> None:
         """Add an alias, unless another user has it."""
         alias = self._parse_number(number)
+        name = alias.rpartition("@")[0]
+        if name.endswith("*") and name[:-1].removeprefix("+").isdigit() and not is_number_block(name):
+            raise SipherdError(f"{name} is too short for a number block: give the country code and the area code")
         if not is_forced and "@" in number:
             self._require_served_domain(alias)
 
@@ -245,7 +313,7 @@ class UserAccount:
     def _require_unused_number(self, connection: Connection, address: str, is_for_new_user: bool) -> None:
         """Raise SipherdError if another user has a public number, in any domain. Extensions are each tenant's own."""
         name = address.rpartition("@")[0]
-        is_public = is_public_number(name)
+        is_public = is_public_number(name) or is_number_block(name)
         owners = []
         for row in read_rows_by_name(connection, schema.subscriber_table.c.username, [name]).get(name, ()):
             owners += ["@".join(address_in_row(row))] if is_public else []
@@ -319,8 +387,6 @@ def _explaining_problems() -> Iterator[None]:
     except ValidationError as error:
         raise SipherdError(str(problem_from_validation_error(error))) from None
     except ApiProblem as problem:
-        raise SipherdError(
-            str(problem).removeprefix("id: ").removeprefix("settings.").removeprefix("settings: ")
-        ) from None
+        raise SipherdError(_FIELD_PREFIX.sub("", str(problem))) from None
     except ValueError as error:
         raise SipherdError(str(error)) from None

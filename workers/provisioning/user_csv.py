@@ -8,14 +8,18 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
+from pydantic import ValidationError
 from sqlalchemy import Connection, RowMapping
 
 from proxy.errors import SipherdError
+from proxy.features.auth.trunk_values import split_list
 from proxy.features.auth.user_queries import USER_FLAGS
 from proxy.features.auth.user_settings import InvalidSettings, SettingsSchema, SettingValues, decode_settings
 from proxy.storage import schema
 from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import check_password, check_setting, is_password_placeholder, without_null
+from workers.provisioning.models import User
+from workers.provisioning.problems import problem_from_validation_error
 from workers.provisioning.settings_text import format_setting, load_settings_schema, parse_setting
 from workers.provisioning.spreadsheet import CsvFileReader, CsvRow, write_csv
 from workers.provisioning.store import ChangedRecords
@@ -31,8 +35,9 @@ from workers.storage.subscribers import (
     SubscriberUpdate,
     SubscriberWriteResult,
 )
+from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_lists, write_trunk_lists
 
-_USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN, *USER_FLAGS)
+_USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN, *USER_FLAGS, *TRUNK_COLUMNS)
 _SETTING_PREFIX: Final = "settings."
 _MAX_HEADER_BYTES: Final = 65_536  # with the lines above it
 _NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
@@ -45,7 +50,7 @@ ResultT = TypeVar("ResultT")
 
 
 class UserImport(CsvImport):
-    """An import of users with their credentials and settings."""
+    """An import of users with their credentials, settings, source addresses and fixed contacts."""
 
     record_kind = "users"
 
@@ -53,6 +58,7 @@ class UserImport(CsvImport):
         self._users: dict[UserAddress, SubscriberUpdate] = {}
         self._flags: dict[tuple[UserAddress, str], bool] = {}
         self._settings: dict[UserAddress, SettingValues] = {}
+        self._trunk_lists: dict[UserAddress, dict[str, list[str]]] = {}
         # Only such a file needs the policy. The NUL bytes are those of UTF-16.
         may_have_settings = b"settings" in data[:_MAX_HEADER_BYTES].replace(b"\0", b"").lower()
         self._schema = load_settings_schema(config) if may_have_settings else None
@@ -60,7 +66,8 @@ class UserImport(CsvImport):
         sheet = CsvFileReader(data, (*_USER_CSV_COLUMNS, *names), encoding)
         self._setting_by_column = {column: name for column, name in names.items() if column in sheet.columns}
         self._has_credentials = bool({"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*sheet.columns})
-        if not self._has_credentials and not self._setting_by_column:
+        self._trunk_columns = [column for column in TRUNK_COLUMNS if column in sheet.columns]
+        if not (self._has_credentials or self._setting_by_column or self._trunk_columns):
             raise SipherdError("the header has no column password or ha1")
         super().__init__(sheet, config)
 
@@ -69,7 +76,7 @@ class UserImport(CsvImport):
         auth, released = self._config.auth, set[UserAddress]()
         users = list(self._users.values())
         outcomes: list[SubscriberWriteResult] = []
-        with_new_settings: set[UserAddress] = set()
+        with_new_values: set[UserAddress] = set()
 
         def show_progress(done: int, total: int) -> None:
             self._progress.show("Writing users", done, total)
@@ -83,7 +90,7 @@ class UserImport(CsvImport):
                     raise SipherdError(subscribers.describe_missing_column(flag))
                 if is_set and flag == "suspended":
                     released.update([user], aliases_of(connection, user))
-            with_new_settings.update(self._write_settings(connection))
+            with_new_values.update(write_trunk_lists(connection, self._trunk_lists), self._write_settings(connection))
             return []
 
         try:
@@ -91,10 +98,12 @@ class UserImport(CsvImport):
         except InvalidSubscriberError as error:
             user = users[error.position_in_batch]
             raise SipherdError(f"line {self._line_number_by_address[user.name, user.domain]}: {error}") from None
+        except TrunkConflict as error:
+            raise SipherdError(f"line {self._line_number_by_address[error.user]}: {error}") from None
         finally:
             self._progress.clear()
         for index, key in enumerate(self._users):
-            if key in with_new_settings and outcomes[index] == SubscriberWriteResult.UNCHANGED:
+            if key in with_new_values and outcomes[index] == SubscriberWriteResult.UNCHANGED:
                 outcomes[index] = SubscriberWriteResult.CHANGED
         results = zip(self._users, outcomes, strict=True)
         written = [key for key, outcome in results if outcome != SubscriberWriteResult.UNCHANGED]
@@ -130,7 +139,14 @@ class UserImport(CsvImport):
 
     def _add_record(self, record: CsvRow) -> UserAddress:
         key = self._parse_address(record, "username", "domain")
-        user = self._parse_credentials(record, *key) if self._has_credentials else SubscriberUpdate(*key, {})
+        lists = self._parse_trunk_lists(record)
+        if lists and self._trunk_lists.setdefault(key, lists) != lists:
+            line = self._line_number_by_address[key]
+            raise SipherdError(f"line {line} has the same user: put all its addresses or contacts into one cell")
+        is_trunk = any(lists.values())
+        user = SubscriberUpdate(*key, {}, is_trunk)
+        if self._has_credentials and not (is_trunk and self._has_empty_credentials(record)):
+            user = self._parse_credentials(record, *key)
         if self._schema is not None and self._setting_by_column:
             settings = self._parse_settings(record, self._schema)
             if self._settings.setdefault(key, settings) != settings:
@@ -143,6 +159,18 @@ class UserImport(CsvImport):
         if self._users.setdefault(key, user) != user:
             raise SipherdError(f"line {self._line_number_by_address[key]} has the same user with other credentials")
         return key
+
+    def _parse_trunk_lists(self, record: CsvRow) -> dict[str, list[str]]:
+        cells = {column: split_list(without_null(record.cells[column])) for column in self._trunk_columns}
+        try:
+            return User.model_validate(cells).model_dump(include=set(cells)) if cells else {}
+        except ValidationError as error:
+            raise SipherdError(str(problem_from_validation_error(error))) from None
+
+    @staticmethod
+    def _has_empty_credentials(record: CsvRow) -> bool:
+        columns = ("password", *DIGEST_HEX_LENGTH_BY_COLUMN)
+        return not any(without_null(record.cells.get(column, "")).strip() for column in columns)
 
     def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> SubscriberUpdate:
         """Return the `SubscriberUpdate` for the user `name`@`domain`, with the credentials from the CSV row `record`.
@@ -222,6 +250,7 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
     credentials |= {flag: "1" for flag, is_set in read_user_flags(row).items() if is_set}
+    credentials |= {column: " ".join(items) for column, items in read_trunk_lists(row).items() if items}
     values = decode_settings(settings_text(row.get("settings")))
     settings = {_SETTING_PREFIX + name: format_setting(value) for name, value in values.items()}
     return {"username": row["username"], "domain": normalize_domain_text(row["domain"]), **credentials, **settings}

@@ -33,6 +33,7 @@ from workers.storage.directory_rows import MissingSettingsColumn, settings_text,
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, read_user_flags
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
+from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_lists, write_trunk_lists
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
 _subscriber_table_columns, _dbaliases_table_columns = (schema.subscriber_table.c, schema.dbaliases_table.c)
@@ -116,8 +117,20 @@ class UserStore(ProvisioningRecordStore[User]):
         self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
         for entry in entries:
             self._apply_flags(entry)
+        self._apply_trunk_lists({_split_user_id(entry.id): entry for entry in entries})
         self._apply_settings({_split_user_id(entry.id): entry for entry in entries if entry.body.settings})
         return outcomes.count(SubscriberWriteResult.ADDED)
+
+    def _apply_trunk_lists(self, entries: Mapping[UserAddress, ApiWriteOperation[User]]) -> None:
+        lists = {
+            user: given
+            for user, entry in entries.items()
+            if (given := entry.body.model_dump(include=set(TRUNK_COLUMNS), exclude_unset=True))
+        }
+        try:
+            write_trunk_lists(self.connection, lists)
+        except TrunkConflict as error:
+            raise make_http_409_error((*entries[error.user].location_in_batch, error.column), str(error)) from None
 
     def _apply_settings(self, entries: Mapping[UserAddress, ApiWriteOperation[User]]) -> None:
         location: FieldPath = ()
@@ -172,7 +185,8 @@ class UserStore(ProvisioningRecordStore[User]):
         if body.password and body.ha1:
             raise make_invalid_value_error((*entry.location_in_batch, "ha1"), "give either password or ha1, not both")
         if not body.password:
-            return SubscriberUpdate(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
+            is_trunk = not body.model_fields_set.isdisjoint(TRUNK_COLUMNS)
+            return SubscriberUpdate(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {}, is_trunk)
         try:
             return subscribers.build_password_update(
                 name,
@@ -197,6 +211,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 if row.get("password" if is_plaintext else column)
             ],
             **read_user_flags(row),
+            **read_trunk_lists(row),
             "settings": decode_settings(settings_text(row.get("settings"))),
         }
 

@@ -1,4 +1,4 @@
-"""Opens the user directory, and asks the storage process to update it."""
+"""Opens the user directory and the trunk table, and asks the storage process to update them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Final
 
 from proxy.features.auth.directory_records import STATE_KEY, DirectoryRecords
+from proxy.features.auth.trunk_records import TrunkRecords
 from proxy.shm.node_health import publish_health_value, read_health_indicator
 from proxy.storage.queries import FieldValues, QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
@@ -35,10 +36,21 @@ def is_directory_in_use(process_context: ChildProcessContext) -> bool:
     return table is not None and (demand == _USED if demand else table.read(STATE_KEY) is not None)
 
 
+def has_copies_of_users(process_context: ChildProcessContext) -> bool:
+    """Return True if a change of a user must reach the user directory or the trunk table."""
+    return process_context.tables.trunks is not None or is_directory_in_use(process_context)
+
+
 def open_directory_records(process_context: ChildProcessContext) -> DirectoryRecords | None:
     """Return a view of the directory, or None if the node has no SQL database."""
     table, auth = process_context.tables.user_directory, process_context.config.auth
     return None if table is None else DirectoryRecords(table, auth.use_domain, auth.stale_seconds)
+
+
+def open_trunk_records(process_context: ChildProcessContext) -> TrunkRecords | None:
+    """Return a view of the trunk table, or None if the node authenticates no users from an SQL database."""
+    table = process_context.tables.trunks
+    return None if table is None else TrunkRecords(table, process_context.config.auth.use_domain)
 
 
 def request_directory_refresh(
@@ -48,7 +60,7 @@ def request_directory_refresh(
 
     The storage process reads these names before it responds to any query that is sent later.
     """
-    if not is_directory_in_use(process_context):
+    if not has_copies_of_users(process_context):
         return True
     if addresses is None:
         return _send(process_context, [])

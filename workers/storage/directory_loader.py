@@ -13,7 +13,7 @@ from typing import Final
 
 import orjson
 
-from proxy.errors import LockTimeout, ShmError
+from proxy.errors import ShmError
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
     STATE_KEY,
@@ -31,13 +31,16 @@ from workers.runtime.user_directory import (
     DIRECTORY_BACKLOG_KEY,
     is_directory_in_use,
     open_directory_records,
+    open_trunk_records,
 )
 from workers.storage.aliases import UserAddress
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
+from workers.storage.directory_writes import try_write_record
 from workers.storage.row_writer import split_into_write_chunks
+from workers.storage.trunk_loader import TrunkLoader
 
 _KINDS: Final = (USER_RECORD, ALIAS_RECORD)
 _FULL_READ_INTERVAL_SHARE: Final = 0.8  # of `cache_ttl`
@@ -45,12 +48,13 @@ _NEW_ROWS_INTERVAL_S: Final = 2.0
 _DEMAND_CHECK_INTERVAL_S: Final = 0.2
 _RETRY_INTERVAL_S: Final = 0.5
 _MAX_CHANGED_NAMES: Final = 5_000  # beyond this, the tables are read in full instead
-_NEVER_EXPIRES: Final = 0xFFFF_FFFF
-_MAX_WRITE_ATTEMPTS: Final = 5  # a compaction can make a commit fail
 
 
 class DirectoryLoader:
-    """The only writer of the user directory. It does nothing unless the policy uses the directory."""
+    """The only writer of the user directory. It maintains that only while workers use it.
+
+    It also schedules the reads of the trunk table, because the same changes of users concern both.
+    """
 
     def __init__(
         self,
@@ -67,6 +71,10 @@ class DirectoryLoader:
         self._last_ids = dict.fromkeys(_KINDS, -1)
         self._full_read_at = self._new_rows_at = self._retry_at = 0.0
         self._logged_error = ""
+        trunk_records = open_trunk_records(process_context)
+        self._trunks = None if trunk_records is None else TrunkLoader(process_context, databases, trunk_records)
+        self._trunk_read: Iterator[None] | None = None
+        self._trunk_read_at = 0.0
 
     def on_refresh_request(self, query: StorageQuery) -> None:
         """Note the names and domains in a query's fields as changed. Without any, read the tables in full."""
@@ -85,6 +93,10 @@ class DirectoryLoader:
 
     def restart_full_read(self) -> None:
         """Read both tables again from their first rows."""
+        self._trunk_read, self._trunk_read_at = None, 0.0
+        self._restart_directory_read()
+
+    def _restart_directory_read(self) -> None:
         self._full_read, self._confirmed, self._full_read_at = None, None, 0.0
 
     def apply_changes(self) -> None:
@@ -92,10 +104,13 @@ class DirectoryLoader:
         if not self._changed:
             return
         try:
-            if (records := self._open_if_in_use()) is not None:
-                for chunk in split_into_write_chunks(sorted(self._changed)):
+            records = self._open_if_in_use()
+            for chunk in split_into_write_chunks(sorted(self._changed)):
+                if records is not None:
                     self._read_addresses(records, chunk)
                     self._on_names_read(chunk)
+                if self._trunks is not None:
+                    self._trunks.read_changed(chunk)
             self._changed.clear()
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
@@ -107,10 +122,17 @@ class DirectoryLoader:
         if now < self._retry_at:
             return False
         self.apply_changes()
+        try:
+            if self._continue_trunk_read(now):
+                return True
+        except (DatabaseUnavailable, SqlStatementRejected) as error:
+            self._on_failure(error)
+            self._trunk_read, self._trunk_read_at = None, now + _NEW_ROWS_INTERVAL_S
+            return False
         if self._full_read is None and now < min(self._full_read_at, self._new_rows_at):
             return False
         if (records := self._open_if_in_use()) is None:
-            self.restart_full_read()
+            self._restart_directory_read()
             self._retry_at = now + _DEMAND_CHECK_INTERVAL_S
             return False
         try:
@@ -118,8 +140,18 @@ class DirectoryLoader:
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
             if self._full_read is not None:
-                self.restart_full_read()
+                self._restart_directory_read()
             return False
+
+    def _continue_trunk_read(self, now: float) -> bool:
+        """Do one step of a full read into the trunk table, if one is due; return True unless it has ended."""
+        if self._trunks is not None and self._trunk_read is None and now >= self._trunk_read_at:
+            self._trunk_read = self._trunks.read_everything()
+            self._trunk_read_at = now + self._process_context.config.auth.cache_ttl * _FULL_READ_INTERVAL_SHARE
+        for _ in self._trunk_read or ():
+            return True
+        self._trunk_read = None
+        return False
 
     def _open_if_in_use(self) -> DirectoryRecords | None:
         """Return the directory, or None if the policy does not use it."""
@@ -201,7 +233,7 @@ class DirectoryLoader:
 
     def _store(self, records: DirectoryRecords, key: bytes, values: ValuesByDomain) -> None:
         """Write a record. If it does not fit, make workers ask the database for every name that they do not find."""
-        if _try_write(records, key, values or None):
+        if try_write_record(records.table, key, values or None):
             return
         if not self._has_overflowed:
             self._has_overflowed = True
@@ -213,19 +245,6 @@ class DirectoryLoader:
 
 def _write(records: DirectoryRecords, key: bytes, content: DirectoryState | None) -> None:
     """Write a record, or else remove it, which needs no room."""
-    if not _try_write(records, key, content and tuple(content)) and not _try_write(records, key, None):
+    table = records.table
+    if not try_write_record(table, key, content and tuple(content)) and not try_write_record(table, key, None):
         raise ShmError("the user directory cannot be written")
-
-
-def _try_write(records: DirectoryRecords, key: bytes, content: object) -> bool:
-    payload = None if content is None else orjson.dumps(content)
-    for _ in range(_MAX_WRITE_ATTEMPTS):
-        try:
-            stored, cas_token = records.table.read_with_cas_token(key)
-            if stored == payload or records.table.commit(key, cas_token, payload, _NEVER_EXPIRES, 0):
-                return True
-        except LockTimeout:
-            continue
-        except (ShmError, ValueError):
-            return False
-    return False

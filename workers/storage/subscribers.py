@@ -69,6 +69,7 @@ class SubscriberUpdate(NamedTuple):
     name: str
     domain: str
     credentials: dict[str, str]
+    may_lack_credentials: bool = False  # for a trunk, which its source address authenticates
 
 
 class SubscriberWriteResult(enum.Enum):
@@ -177,6 +178,12 @@ def find_user(connection: Connection, name: str, domain: str) -> RowMapping | No
     """Return a user's row, or None. The name is case-sensitive even if the database is not."""
     rows = connection.execute(ALL_SUBSCRIBERS_QUERY.where(_user_condition(name, domain))).mappings()
     return next((row for row in rows.all() if column_text(row["username"]) == name), None)
+
+
+def lock_user(connection: Connection, name: str, domain: str) -> None:
+    """Make other writers of a user's row wait until this transaction ends. SQLite ignores `FOR UPDATE`."""
+    statement = update(schema.subscriber_table).where(_user_condition(name, domain))
+    connection.execute(statement.values(username=_subscriber_columns.username))
 
 
 def delete_user(connection: Connection, name: str, domain: str) -> list[UserAddress]:
@@ -291,7 +298,8 @@ class _SubscriberBatchWriter:
             raise InvalidSubscriberError(index, "ha1", "the table has no column for these hashes")
         if rows and all(row[name] == value for row in rows for name, value in given.items()):
             return SubscriberWriteResult.UNCHANGED
-        self._check_credentials(index, given)
+        if given or not user.may_lack_credentials:
+            self._check_credentials(index, given)
         for row in rows:
             identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
             self.rows_to_update.append(identity | self._blank_value_by_credential_column | given)

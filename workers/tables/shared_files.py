@@ -165,6 +165,7 @@ class SharedTables:
     dialplan_rows: SharedDatabaseTableCache | None
     nonces: NonceTable | None  # None: authentication is disabled
     user_directory: DirectoryTable | None  # None: no SQL database is used
+    trunks: DirectoryTable | None  # None: no SQL database is used, or authentication is disabled
     inboxes: list[InterProcessQueue | None]  # per worker slot, created on first use
     calls_of_draining_workers: list[CallIdsOfDrainingWorker | None]
     script_tables: dict[str, SharedKeyValueStore]  # script tables by name

@@ -22,6 +22,7 @@ from workers.tables.persistent import open_and_resize_table, open_shared_file_or
 
 DB_QUERY_CACHE_FILE: Final = "answers.table"
 USER_DIRECTORY_FILE: Final = "directory.table"
+TRUNK_TABLE_FILE: Final = "trunks.table"
 _NONCES_FILE: Final = "nonces.table"
 DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
 DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
@@ -32,6 +33,7 @@ DIALPLAN_CACHED_TABLE_ID: Final = 2
 _TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 _CACHE_ENTRIES_PER_USER: Final = 1.5  # aliases and unknown names need entries too
 _DIRECTORY_RECORDS_PER_USER: Final = 3  # the user and two aliases
+_MIN_TRUNK_RECORDS: Final = 1_000
 
 FileT = TypeVar("FileT", NonceTable, SharedDatabaseTableCache)
 
@@ -80,6 +82,15 @@ def _open_user_directory(context: TableSetupContext) -> DirectoryTable | None:
         return None
     capacity = context.config.auth.cache * _DIRECTORY_RECORDS_PER_USER
     return open_and_resize_table(context, USER_DIRECTORY_FILE, DirectoryTable, capacity)
+
+
+def _open_trunk_table(context: TableSetupContext) -> DirectoryTable | None:
+    """Open the copy of the users' source addresses, fixed contacts and blocks; None without authentication by SQL."""
+    config = context.config
+    if not (config.needs_storage_process and config.storage.sql_urls and config.auth.enabled):
+        return None
+    capacity = max(config.auth.cache, _MIN_TRUNK_RECORDS)
+    return open_and_resize_table(context, TRUNK_TABLE_FILE, DirectoryTable, capacity)
 
 
 def _open_db_table_copies(name: str, count: int, context: TableSetupContext) -> SharedDatabaseTableCache | None:
@@ -177,6 +188,13 @@ SHARED_FILE_SPECS: Final = (
         "user_directory",
         USER_DIRECTORY_FILE,
         _open_user_directory,
+        make_reopen_function_for_upgrade(DirectoryTable),
+        is_persistent=True,
+    ),
+    SharedFileSpec(
+        "trunks",
+        TRUNK_TABLE_FILE,
+        _open_trunk_table,
         make_reopen_function_for_upgrade(DirectoryTable),
         is_persistent=True,
     ),

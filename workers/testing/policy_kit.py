@@ -82,6 +82,7 @@ from workers.testing.configured import (
 )
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_tasks import FakeTasks
+from workers.testing.fake_trunks import FakeTrunks
 from workers.testing.fake_users import FakeUsers
 from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
 from workers.testing.tables import without_descriptor
@@ -321,6 +322,7 @@ class PolicyKit:
             **options,
         )
         self.users = _install_users(self.world.worker, users or {}, config)
+        self._trunks = FakeTrunks(self.world.worker, self.users, config.auth.use_domain)
         if users is not None or config.auth.enabled or self.world.script.find_password:
             enable_authentication(self.world, self.users, config, directory)
         sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
@@ -387,6 +389,15 @@ class PolicyKit:
         row = [str(group), ip, bits, str(port), "any", None, info]
         self._address_table_rows.append([None if item is None else item.encode() for item in row])
         self.world.worker.features[AddressGroups].replace_entries(self._address_table_rows)
+
+    def add_trunk(
+        self, user: str, *, addresses: Sequence[str] = (), contacts: Sequence[str] = (), numbers: Sequence[str] = ()
+    ) -> None:
+        """Make `user`, written as name@domain, a PBX account with source addresses, fixed contacts and numbers.
+
+        A number that ends in `*` is a block. A user who is not in `users` is created without a password.
+        """
+        self._trunks.add(user, addresses, contacts, numbers)
 
     def add_rule(self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = "") -> None:
         """Add a number translation rule to the simulated `dialplan` table. `match` is a regular

@@ -24,6 +24,7 @@ from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnounc
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.required_tables import DatabaseReadinessGate, mark_table_as_loaded
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
@@ -39,7 +40,7 @@ from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers, send_internal_message
-from workers.runtime.user_directory import open_directory_records, publish_directory_demand
+from workers.runtime.user_directory import open_directory_records, open_trunk_records, publish_directory_demand
 from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
@@ -93,7 +94,9 @@ class AuthDataLoader:
         tables: AccessControlTables,
         worker: WorkerContext,
         query_sender: StorageQueryFunction,
+        trunks: TrunkAccounts | None = None,
     ) -> None:
+        self._trunks = trunks
         self.process_context = process_context
         self.tables = tables
         self.worker = worker
@@ -119,7 +122,8 @@ class AuthDataLoader:
         in shared memory.
         """
         self.is_worker_serving = True
-        publish_directory_demand(self.process_context, UserDirectory in self.worker.features)
+        has_blocks = self._trunks is not None and bool(self._trunks.summary.block_lengths)
+        publish_directory_demand(self.process_context, has_blocks or UserDirectory in self.worker.features)
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             if self.worker.now >= self.next_query_at_by_table[list_id]:
                 self.query_table(list_id)
@@ -186,6 +190,8 @@ class AuthDataLoader:
 
     def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
+        if self._trunks is not None:
+            self._trunks.refresh()
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             shared_lists, list_index = self.tables.locate_cached_database_table(list_id)
             is_new = shared_lists.table_version(list_index) != self.applied_version_by_table[list_id]
@@ -378,8 +384,11 @@ def setup_database_access(
     worker.features[UserLookup] = UserLookup(
         worker, user_cache, ask_policy, partial(send_credentials_to_other_workers, process_context)
     )
+    trunks = None
     if (records := open_directory_records(process_context)) is not None:
-        worker.features[UserDirectory] = UserDirectory(worker, records, send_query, records.use_domain)
+        directory = worker.features[UserDirectory] = UserDirectory(worker, records, send_query, records.use_domain)
+        if (trunk_records := open_trunk_records(process_context)) is not None:
+            trunks = TrunkAccounts(worker, trunk_records, directory)
     if tables.nonces is not None:
         rules = auth_rules_from_config(process_context)
         nonces = create_nonce_issuer(process_context, settings)
@@ -391,7 +400,7 @@ def setup_database_access(
             partial(broadcast_to_workers, process_context, InternalMessage.CREDENTIALS_REJECTED)
         )
         worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_REJECTED)] = watch.on_rejection
-    loader = AuthDataLoader(process_context, tables, worker, send_query)
+    loader = AuthDataLoader(process_context, tables, worker, send_query, trunks)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
     ].on_worker_notification

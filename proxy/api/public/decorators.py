@@ -298,6 +298,7 @@ def user_settings(model: SettingsModel) -> SettingsModel:
     Example:
         import pydantic
 
+
         @sipherd.user_settings
         class Service(pydantic.BaseModel):
             do_not_disturb: bool = False

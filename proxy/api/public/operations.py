@@ -22,6 +22,8 @@ from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
 from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, record_billing_account
+from proxy.features.auth.source_address import find_address_owner
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.b2bua.other_sites import join_remote_consultation
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.gateways.failover import GatewayResult
@@ -121,6 +123,8 @@ def _try_authenticate_fast(
     is_register = request.method == "REGISTER"
     as_registrar = is_register if use_401_challenge is None else bool(use_401_challenge)
     if not request.message.has(AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION):
+        if not is_register and request.worker.features.get(TrunkAccounts) is not None and find_address_owner(request):
+            return NotImplemented
         challenge_for_credentials(request, auth, realm, as_registrar, check_user)
         return None
     if not check_user or realm is not None or as_registrar != is_register:

@@ -214,7 +214,10 @@ class RequestFields(Server):
     @property
     def must_authenticate(self) -> bool:
         """True if authentication is enabled in `[auth]`, and the request is a REGISTER or its
-        caller claims to be a user of a local domain.
+        caller claims to be a user of a local domain, or it comes from a user's source address.
+
+        It is False for `anonymous@anonymous.invalid` without an identity header, and for a PBX with its own IP
+        address in From. If you serve those, call `authorize` for every sender that is no gateway.
         """
         return needs_authentication(self._request)
 

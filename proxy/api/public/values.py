@@ -646,6 +646,7 @@ def copy_target(target: InternalTarget) -> InternalTarget:
     copy.remote_binding = target.remote_binding
     copy.source_hosts_of_register = target.source_hosts_of_register
     copy.uri_source_flags = target.uri_source_flags
+    copy.is_fixed_contact = target.is_fixed_contact
     flow = target.fallback_outbound_flow
     copy.fallback_outbound_flow = None if flow is None else copy_target(flow)
     return copy

@@ -14,6 +14,7 @@ from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.access.tenants import are_in_same_tenant
 from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.destinations import (
     hosts_traversed_by_register,
@@ -21,6 +22,7 @@ from proxy.features.toll_fraud.destinations import (
     parse_ip_address_from_uri,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
+from proxy.registrar.devices import contact_hostport
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.headers import parse_name_addr, split_commas
@@ -43,9 +45,17 @@ def find_binding_of(worker: WorkerContext, party: Party) -> Target | None:
     aor = party.account or local_aor(worker, party.uri)
     contact_must_match = party.is_caller or bool(party.flags & LEG_FLAG_CALLEE_IS_EXTERNAL)
     binding = _find_binding_at_host(worker, aor, party.contact, initial_host_of(party), contact_must_match)
+    if binding is not None and contact_must_match and not party.is_caller and not party.account:
+        return binding if leads_to_address(binding, party.address) else None  # customers share hosts behind a NAT
     if binding is None and party.is_caller and party.account:  # it has authenticated, so its address does not matter
         return _find_binding_by_contact(get_live_bindings(worker, aor), party.contact)
     return binding
+
+
+def leads_to_address(binding: Target, address: bytes) -> bool:
+    """Return True if a binding's own REGISTER came from an address, so that requests for it go there directly."""
+    own = binding.received.partition(b";")[0] or contact_hostport(binding.uri)
+    return not binding.path and not binding.source_hosts_of_register and own == address.partition(b";")[0]
 
 
 def initial_host_of(party: Party) -> bytes:
@@ -67,9 +77,12 @@ def _find_binding_at_host(
 
 
 def get_live_bindings(worker: WorkerContext, aor: bytes) -> list[Target]:
-    """Return the unexpired bindings of an AoR; an empty list if `aor` is empty."""
-    registrar = worker.registrar
-    return lookup(registrar.location_table, aor, "", worker.wall, registrar.error_counts) if aor else []
+    """Return the unexpired bindings and the fixed contacts of an AoR; an empty list if `aor` is empty."""
+    if not aor:
+        return []
+    registrar, trunks = worker.registrar, worker.features.get(TrunkAccounts)
+    bindings = lookup(registrar.location_table, aor, "", worker.wall, registrar.error_counts)
+    return bindings if trunks is None else bindings + trunks.list_fixed_contacts(aor)
 
 
 def _find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | None:
@@ -87,6 +100,8 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     if any(canonical_uri_host(b"sip:" + home) == host for home in homes):
         return True
     if host in hosts_traversed_by_register(worker, binding):
+        return True
+    if binding.is_fixed_contact and worker.features[TrunkAccounts].has_address(binding.aor, host):
         return True
     if binding.path:
         hop = parse_name_addr(split_commas(binding.path)[0]).uri
@@ -106,7 +121,8 @@ def find_user_of_party(domains: Domains, party: Party) -> bytes:
     """
     if party.is_gateway():
         return b""
-    return party.account if party.is_caller else party.account or _aor_in(domains, party.uri)
+    is_named_by_to = not party.is_caller and not party.flags & LEG_FLAG_CALLEE_IS_EXTERNAL
+    return party.account or (_aor_in(domains, party.uri) if is_named_by_to else b"")
 
 
 async def may_act_as(request: ProxyRequest, user: User, aor: bytes) -> bool:

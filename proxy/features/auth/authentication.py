@@ -31,7 +31,7 @@ from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1, is_pbx, is_suspended
 from proxy.features.auth.suspension import admit_suspended_user
-from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.auth.user_lookup import UserLookup, find_block_owner
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits import bounds, causes
@@ -56,7 +56,7 @@ from proxy.sip.digest import DigestVerifier, build_challenge
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, ALGORITHMS_STRONGEST_FIRST, HASH_BY_ALGORITHM, MD5
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION, USER_AGENT
 from proxy.sip.message import Message
-from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
+from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal, uri_with
 
 RETRY_AFTER_HEADER = b"Retry-After: 5\r\n"
 MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
@@ -546,6 +546,9 @@ class Authentication(Feature):
             is_same_domain = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
             if name == user.name and is_same_domain:
                 return True
+        # A binding under a number of a block would not be released with its user.
+        elif request.method != "REGISTER" and await find_block_owner(self.user_lookup.worker, uri) == user.aor:
+            return True
         if not uri.user or not self._is_in_user_realm(request, user, uri):
             # no user owns a bare domain, and the `uri` table has no names of other domains
             return False
@@ -570,11 +573,26 @@ def _user_part_equals(user: bytes, name: bytes) -> bool:
 
 
 def _uri_to_check_for_ownership(request: ServerRequest) -> Uri:
-    """Return the URI that the authenticating user must own: To for a REGISTER, and otherwise the caller's URI."""
+    """Return the URI that the authenticating user must own: To for a REGISTER, and otherwise the sender's URI."""
     message = request.message
     if request.method == "REGISTER":
         return parse_uri(message.to_uri)
+    if message.to_tag and (callee := _find_sending_callee(request)) is not None:
+        return callee
     return claimed_caller_uri(message) or anonymous_caller_uri(request)
+
+
+def _find_sending_callee(request: ServerRequest) -> Uri | None:
+    """Return the URI of the user who has answered a call and sends this request, if its From names somebody else.
+
+    That From is the To that the caller wrote, which may have another tenant's domain.
+    """
+    observer = request.worker.features.dialog_observer
+    dialog = None if observer is None else observer.find_dialog(request.forwarding)
+    if dialog is None or not dialog.has_leg() or dialog.from_caller:
+        return None
+    name, _, domain = dialog.answered_by_aor.rpartition(b"@")
+    return parse_uri(b"sip:%b@%b" % (escape_user(name), domain)) if name and b":" not in domain else None
 
 
 def challenge_for_credentials(
@@ -654,6 +672,35 @@ async def authorize(
     if not is_register:
         auth.consume_credentials(request, realm)
     if check_user and not is_register:
+        remove_number_from_anonymous_from(request, user)
+    return user
+
+
+async def admit_without_digest(
+    request: ServerRequest, auth: Authentication, user: User, check_user: bool
+) -> User | None:
+    """Apply the checks that follow a digest to a user whom the source address has authenticated.
+
+    Return the user, or reply 403 or 503 and return None.
+    """
+    query = auth.build_subscriber_query(user.name, user.realm, user.domain)
+    result = auth.user_lookup.get_cached(query)
+    if result is None or result.lookup_status != RESULT_FOUND:
+        if not request.ensure_transaction():
+            return None
+        result = await auth.user_lookup.lookup(query, True)
+    if result is None or result.lookup_status != RESULT_FOUND:
+        _reject_foreign_address(request, result is None)
+        return None
+    if is_suspended(result.encoded_rows) and not admit_suspended_user(request):
+        return None
+    if check_user and not request.in_dialog:
+        uri = _uri_to_check_for_ownership(request)
+        is_own_host = is_ip_address(uri.host) or not request.worker.registrar.rules.domains.is_local_host(uri.host)
+        if is_own_host and uri.is_sip and b":" not in user.domain and not is_anonymous_uri(uri):
+            uri = parse_uri(uri_with(uri, None, user.domain, None))  # a PBX need not know its domain
+        if not await _require_own_address(request, auth, user, uri, False):
+            return None
         remove_number_from_anonymous_from(request, user)
     return user
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import Final
 
+from proxy.core.context import WorkerContext
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
@@ -56,6 +57,13 @@ def inbound_call_label(account: bytes, caller: bytes) -> bytes:
     return b"caller " + blake2b(account + b"\0" + caller, digest_size=12).hexdigest().encode()
 
 
+def has_call_from(worker: WorkerContext, account: bytes, number: bytes) -> bool:
+    """Return True if a PBX account has a current call from a public number."""
+    if worker.dialog_tracker is None or not _PUBLIC_NUMBER.fullmatch(number):
+        return False
+    return find_labelled_call(worker.dialog_tracker, inbound_call_label(account, number)) is not None
+
+
 class CallerNumbers:
     """The check of one initial INVITE. `owns_alias` says whether a URI is an alias of the authenticated user."""
 
@@ -87,11 +95,9 @@ class CallerNumbers:
     def _is_current_caller(self, number: bytes) -> bool:
         """Return True if a PBX account has a call from this number. An emergency call must show where it comes from."""
         worker = self._request.worker
-        if not self._is_pbx or worker.dialog_tracker is None or not _PUBLIC_NUMBER.fullmatch(number):
+        if not self._is_pbx or worker.emergency_call_matcher.has_emergency_request_uri(self._request.message):
             return False
-        if worker.emergency_call_matcher.has_emergency_request_uri(self._request.message):
-            return False
-        return find_labelled_call(worker.dialog_tracker, inbound_call_label(self._user.aor, number)) is not None
+        return has_call_from(worker, self._user.aor, number)
 
     def _replace_from(self) -> None:
         request = self._request

@@ -20,6 +20,7 @@ from proxy.features.auth.directory_records import (
     ValuesByDomain,
     is_public_number,
 )
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.auth.user_settings import SettingValues
 from proxy.limits.bounds import USER_DB_LOOKUP_TIMEOUT_SECONDS, USER_SETTINGS_CHANGE_TIMEOUT_SECONDS
 from proxy.limits.counters import DIRECTORY_DATABASE_LOOKUPS
@@ -58,7 +59,7 @@ class UserDirectory:
         self._use_domain = use_domain
 
     async def find_owner(self, number: str, domain: str) -> DirectoryEntry | None:
-        """Return the user who has a name or alias in `domain`, or a public number in any local domain.
+        """Return the user who has a name, alias or block in `domain`, or a public number in any local domain.
 
         A public number that several other domains have is nobody's. Raise DirectoryUnavailable if a query fails.
         """
@@ -68,11 +69,25 @@ class UserDirectory:
         users = {} if domain in aliases else await self._read(USER_RECORD, number, domain)
         found_in = self._select_domain(number, domain, aliases | users)
         if found_in is None:
-            return None
+            trunks = self.worker.features.get(TrunkAccounts)
+            blocks = [] if trunks is None else trunks.list_blocks(number)
+            return await self.find_block_owner(number, domain, blocks) if blocks else None
         if found_in not in aliases:
             return DirectoryEntry(number, found_in, users[found_in])
         name, _, owner_domain = aliases[found_in].rpartition("@")
         return await self.find_user(name, owner_domain)
+
+    async def find_block_owner(self, number: str, domain: str, blocks: list[ValuesByDomain]) -> DirectoryEntry | None:
+        """Return the owner of the first of a number's blocks that `domain` can see, unless a user has that number."""
+        exact = await self._read(ALIAS_RECORD, number, domain) | await self._read(USER_RECORD, number, domain)
+        if self._list_visible_domains(number, domain, exact):
+            return None
+        for owners in blocks:
+            if self._list_visible_domains(number, domain, owners):
+                found_in = self._select_domain(number, domain, owners)
+                name, _, owner_domain = owners[found_in].rpartition("@") if found_in is not None else ("", "", "")
+                return await self.find_user(name, owner_domain) if name else None
+        return None
 
     async def find_user(self, name: str, domain: str) -> DirectoryEntry | None:
         """Return the user with an AoR, or None. Raise DirectoryUnavailable if a query fails."""
@@ -106,15 +121,19 @@ class UserDirectory:
 
     def _select_domain(self, number: str, domain: str, found: ValuesByDomain) -> str | None:
         """Return the domain whose user or alias is meant, among those in `found`."""
+        candidates = self._list_visible_domains(number, domain, found)
+        if len(candidates) > 1:
+            self.worker.log.warning("number belongs to several users", number=number, domains=", ".join(candidates))
+        return candidates[0] if len(candidates) == 1 else None
+
+    def _list_visible_domains(self, number: str, domain: str, found: ValuesByDomain) -> list[str]:
+        """Return those domains in `found` that a lookup in `domain` may mean."""
         if domain and domain in found:
-            return domain
+            return [domain]
         if not self._use_domain:
-            return min(found, default=None)
+            return sorted(found)[:1]
         domains = self.worker.registrar.rules.domains
-        others = [each for each in found if is_public_number(number) and domains.is_local_host(each.encode())]
-        if len(others) > 1:
-            self.worker.log.warning("number belongs to several users", number=number, domains=", ".join(sorted(others)))
-        return others[0] if len(others) == 1 else None
+        return sorted(each for each in found if is_public_number(number) and domains.is_local_host(each.encode()))
 
     async def _read(self, kind: bytes, name: str, domain: str) -> ValuesByDomain:
         if self._records is not None:

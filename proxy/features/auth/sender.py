@@ -1,4 +1,4 @@
-"""Digest authentication of a request's sender, who is then recorded as the account to bill."""
+"""Authentication of a request's sender, by digest or source address. That user is recorded as the account to bill."""
 
 from __future__ import annotations
 
@@ -10,17 +10,22 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.features.auth.authentication import Authentication, authorize
 from proxy.features.auth.known_transferor import find_known_transferor
+from proxy.features.auth.source_address import authorize_by_address, find_address_owner, is_from_other_user
 from proxy.features.auth.subscriber import is_suspended
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 
 
 def needs_authentication(request: ProxyRequest) -> bool:
-    """Return True if digest authentication is enabled and the request is a REGISTER or its caller
-    claims to be in a local domain.
+    """Return True if authentication is enabled, and the request is a REGISTER or claims to come from a local user.
+
+    That claim is a local domain in From, or a user's source address.
     """
     if Authentication not in request.worker.features:
         return False
-    return request.method == "REGISTER" or request.is_from_us
+    if request.method == "REGISTER" or request.is_from_us:
+        return True
+    return request.worker.features.get(TrunkAccounts) is not None and find_address_owner(request) is not None
 
 
 async def authenticate(
@@ -57,7 +62,13 @@ async def authenticate(
     elif request.method == "REFER" and password is None and (known := await find_known_transferor(request, auth)):
         return await _unless_suspended(request, auth, known)
     as_registrar = request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
-    user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
+    owner = None if password is not None else find_address_owner(request)
+    if owner is not None and not request.ensure_transaction():
+        return None
+    if owner is not None and not await is_from_other_user(request, auth, owner.aor):
+        user = await authorize_by_address(request, auth, owner, must_own_uri)
+    else:
+        user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
         record_billing_account(request, user)
         if request.method == "INVITE" and not request.in_dialog:

@@ -22,6 +22,7 @@ from proxy.features.auth.result_cache import (
     UserCache,
     make_user_query_result,
 )
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.auth.user_queries import AliasQuery, ColumnValue, ResultRows, UserQuery
 from proxy.limits import bounds
 from proxy.limits.counters import AUTH_DATABASE_LOOKUP_FAILURES, AUTH_DATABASE_LOOKUPS, AUTH_WAITS_FOR_DATABASE
@@ -311,8 +312,9 @@ class UserLookup:
 
 
 async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
-    """Return the URI of the user who owns the alias `uri`. Return None if `uri` is not an alias or
-    the database lookup fails.
+    """Return the URI of the user who has `uri` as an alias or in a number block.
+
+    Return None if there is none, or if the database lookup fails.
     """
     if not uri.is_sip or not uri.user:
         return None
@@ -321,5 +323,24 @@ async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
     if owner is None:
         cached_result = await user_lookup.lookup(query)
         owner = b"" if cached_result is None else cached_result.encoded_rows.replace(b"\0", b"@")
+    if not owner and TrunkAccounts in user_lookup.worker.features:
+        owner = await find_block_owner(user_lookup.worker, uri)
     name, _, domain = owner.rpartition(b"@")
     return parse_uri(b"sip:" + escape_user(name) + b"@" + domain).raw if owner else None
+
+
+async def find_block_owner(worker: WorkerContext, uri: Uri) -> bytes:
+    """Return the AoR of the user who has a URI's number through a block, or b"".
+
+    The block or its owner must be in the URI's domain, and nobody may have the exact number.
+    """
+    trunks = worker.features.get(TrunkAccounts)
+    if trunks is None or not uri.is_sip:
+        return b""
+    number = unescape_user(uri.user).decode("utf-8", "replace")
+    if not (blocks := trunks.list_blocks(number)):
+        return b""
+    domain = (worker.registrar.rules.domains.local_domain_for_host(uri.host) or uri.host).decode("utf-8", "replace")
+    user = await trunks.directory.find_block_owner(number, domain, blocks)
+    is_in_domain = user is not None and (user.domain == domain or any(domain in owners for owners in blocks))
+    return f"{user.name}@{user.domain}".encode() if user is not None and is_in_domain else b""

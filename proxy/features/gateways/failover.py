@@ -13,7 +13,7 @@ import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.async_operations import AsyncOperation, rounded_timeout_s
-from proxy.core.branch import Branch
+from proxy.core.branch import DEFAULT_FAILOVER_STATUSES, Branch
 from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.policy_acks import relay_ack
@@ -47,7 +47,6 @@ __all__ = [
     "relay_to",
 ]
 
-DEFAULT_FAILOVER_STATUSES = frozenset({408, 500, 502, 503, 504})
 STATUS_UNAVAILABLE = 503
 STATUS_NOT_FOUND = 404
 STATUS_NO_SUCH_DIALOG = 481

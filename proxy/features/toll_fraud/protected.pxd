@@ -9,6 +9,7 @@ from proxy.sip.address cimport Address
 cdef class GatewayAndTrustedAddresses:
     cdef readonly AddressGroups address_groups
     cdef readonly object gateways
+    cdef public object trunk_accounts
     cdef GatewaysBySourceAddress _gateway_sources
     cdef readonly frozenset cluster_hosts
     @cython.locals(host=bytes, sources=GatewaysBySourceAddress)

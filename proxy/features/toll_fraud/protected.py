@@ -1,8 +1,8 @@
 """The addresses that toll fraud protection guards: destinations, such as gateways, that may accept
 any request from this server without authentication.
 
-These are the gateways, the entries of the `address` table, this node's listeners and the other
-nodes of its cluster. Every port and transport of such a host is protected, except on this node's
+These are the gateways, the entries of the `address` table, the users' source addresses, this node's listeners and the
+other nodes of its cluster. Every port and transport of such a host is protected, except on this node's
 own host, where only the listeners are.
 """
 
@@ -36,6 +36,7 @@ class GatewayAndTrustedAddresses:
         self.address_groups = address_groups
         self.set_gateways(None)
         self.cluster_hosts: frozenset[bytes] = frozenset()
+        self.trunk_accounts: Any = None  # `TrunkAccounts` while any user has a source address
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
         """Forget the known gateways when the worker's features are set up again, as on a configuration reload.
@@ -66,6 +67,8 @@ class GatewayAndTrustedAddresses:
         if address.port in server_identity.listening_ports and (host, address.port) in server_identity.local_host_ports:
             return True
         if len(self.cluster_hosts) > 0 and host in self.cluster_hosts:
+            return True
+        if self.trunk_accounts is not None and self.trunk_accounts.list_address_owners(host):
             return True
         if host is not address.host:  # embedded in IPv6
             return self.address_group_id(host) >= 0

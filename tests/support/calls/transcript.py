@@ -13,6 +13,7 @@ starting with # are comments. The commands are:
     register USER CONTACT [source=] [q=]   add a binding
     alias ADDRESS ADDRESS                  add an alias row
     address GROUP NETWORK [info=]          add an address row
+    trunk USER ADDRESS [contacts=URI,…] [numbers=] [settings=JSON]   add a PBX account
     request METHOD URI [from= source= password= headers="A: b|C: d"]
     answer ADDRESS STATUS [headers=]       respond to the last request sent to ADDRESS
     follow METHOD [listener=]              in-dialog request from the caller of the last 2xx
@@ -27,11 +28,13 @@ starting with # are comments. The commands are:
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
+from proxy.features.auth.trunk_values import split_list
 from tests.support.calls.flow import run_command
 from workers.policy_kit import CALLER, PolicyKit
 from workers.testing.fake_worker import Sent
@@ -52,7 +55,7 @@ class Transcript:
         self.verbs: dict[str, Callable[..., list[str]]] = {
             name: getattr(self, f"do_{name}")
             for name in (
-                *("kit", "register", "alias", "address", "request", "answer", "follow"),
+                *("kit", "register", "alias", "address", "trunk", "request", "answer", "follow"),
                 *("hangup", "gateway", "wait", "show", "size", "log", "remaining"),
             )
         }
@@ -104,6 +107,13 @@ class Transcript:
 
     def do_address(self, group: str, network: str, info: str = "") -> list[str]:
         self.kit.add_address(int(group), network, info=info)
+        return []
+
+    def do_trunk(
+        self, user: str, address: str, contacts: str = "", numbers: str = "", settings: str = "{}"
+    ) -> list[str]:
+        self.kit.add_trunk(user, addresses=[address], contacts=split_list(contacts), numbers=split_list(numbers))
+        self.kit.users.settings[user] = json.loads(settings)
         return []
 
     def do_request(self, method: str, uri: str, **options: str) -> list[str]:

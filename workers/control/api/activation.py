@@ -20,7 +20,7 @@ from workers.runtime.user_cache import (
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
-from workers.runtime.user_directory import DIRECTORY_BACKLOG_KEY, is_directory_in_use, request_directory_refresh
+from workers.runtime.user_directory import DIRECTORY_BACKLOG_KEY, has_copies_of_users, request_directory_refresh
 from workers.runtime.worker_sync import refresh_caches_in_all_workers
 
 _RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
@@ -94,7 +94,7 @@ class ProvisioningChangeApplier(CommandGroup):
             apply_credential_invalidation(
                 self._process_context, CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0)
             )
-        if not is_directory_in_use(self._process_context):
+        if not has_copies_of_users(self._process_context):
             return
         is_requested = request_directory_refresh(self._process_context, names)
         refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)  # waits

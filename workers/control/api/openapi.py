@@ -117,6 +117,8 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
             algorithms=algorithms,
             suspended={"type": "boolean"},
             pbx={"type": "boolean"},
+            addresses={"type": "array", "items": _STRING_SCHEMA},
+            contacts={"type": "array", "items": _STRING_SCHEMA},
             settings={"type": "object"},
         ),
         "BatchResult": _object_schema(created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA),

@@ -27,6 +27,7 @@ from workers.runtime.user_cache import (
 from workers.runtime.user_directory import (
     is_directory_in_use,
     open_directory_records,
+    open_trunk_records,
     request_directory_refresh,
 )
 from workers.runtime.worker_sync import refresh_caches_in_all_workers
@@ -41,6 +42,7 @@ _CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": 
 _UNAVAILABLE_ERROR_CODE: Final = 500
 _DB_TABLE_RELOAD_EXTRA_WAIT_S: Final = 1.0
 _DIRECTORY_READ_WAIT_S: Final = 10.0
+_TRUNK_READ_WAIT_S: Final = 3.0
 
 _ADDRESS_FIELDS: Final = {
     "name": 'The partition, which is always "default".',
@@ -159,20 +161,21 @@ class AccessCommands(CommandGroup):
     def _refresh_directory(self, user: str, realm: str) -> None:
         """Have the storage process read a user or all users into the directory, and wait a limited time for that."""
         context, requested_at = self._process_context, time.time()
-        records = open_directory_records(context)
-        if records is None or not is_directory_in_use(context):
+        records = open_directory_records(context) if is_directory_in_use(context) else None
+        trunks = open_trunk_records(context)
+        if records is None and trunks is None:
             return
         if not request_directory_refresh(context, [(user, realm)] if user else None):
             raise CommandError(_UNAVAILABLE_ERROR_CODE, "The storage process's inbox is full: try again")
-        if user:
-            refresh_caches_in_all_workers(context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
-            return
 
         def is_read() -> bool | None:
-            state = records.read_state()
-            return (state is not None and state.read_at >= requested_at) or None
+            states = [records.read_state()] if records else []
+            summaries = [trunks.read_summary()] if trunks else []
+            return all(each is not None and each.read_at >= requested_at for each in (*states, *summaries)) or None
 
-        self._poll_until(is_read, _DIRECTORY_READ_WAIT_S)
+        if not user:
+            self._poll_until(is_read, _DIRECTORY_READ_WAIT_S if records else _TRUNK_READ_WAIT_S)
+        refresh_caches_in_all_workers(context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
 
     # Domains
 

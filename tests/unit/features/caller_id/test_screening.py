@@ -141,7 +141,8 @@ def test_forwarded_call_of_an_unauthenticated_caller_presents_the_forwarding_use
 )
 def test_pbx_chooses_within_its_number_block(tmp_path, claimed, presented):
     registrar = '@sipherd.on_request("REGISTER")\nasync def register(request):\n    request.save()\n'
-    site = Site(tmp_path, (EXAMPLES / "trunking.py").read_text().replace('"trunk"', '"caller"') + registrar)
+    policy = (ROOT / "tests/released/policies/trunking_by_address_table.py").read_text()
+    site = Site(tmp_path, policy.replace('"trunk"', '"caller"') + registrar)
     site.kit.add_address(1, TRUSTED, info="5 +498910 +49891")
     Agent(site, TRUSTED).dial(LANDLINE, f"P-Asserted-Identity: <tel:{VICTIM}>", caller=f"sip:{claimed}@pbx.example")
     assert caller_id(site.carrier) == (f"<sip:{presented}@example.com>", [f"<sip:{presented}@example.com>"])

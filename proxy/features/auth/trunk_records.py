@@ -1,0 +1,107 @@
+"""The records of the trunk table: a complete copy of the users' source addresses, fixed contacts and number blocks.
+
+Only the storage process writes it (workers/storage/trunk_loader.py). Each payload is JSON:
+
+    u + AoR       the user's source addresses, and the fixed contacts unless the user is suspended
+    n + network   a tech prefix and an AoR for each user who has this network
+    b + block     the owner's AoR, by the domain of the block
+    @summary      a `TrunkSummary`
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from proxy.features.auth.trunk_values import SourceAddress
+from proxy.shm.directory_table import DirectoryTable
+
+USER_KEY_PREFIX: Final = b"u"
+NETWORK_KEY_PREFIX: Final = b"n"
+BLOCK_KEY_PREFIX: Final = b"b"
+SUMMARY_KEY: Final = b"@summary"
+_NUMBER: Final = re.compile(r"\+?[0-9]{1,32}")
+
+
+class TrunkSummary(NamedTuple):
+    """Which keys are worth a lookup. A removal takes effect in it only with the next full read."""
+
+    read_at: float = 0.0  # the Unix time at which the last complete read of the database began
+    masks: tuple[tuple[int, int], ...] = ()  # the address length and the prefix length of the networks, in bits
+    block_lengths: tuple[int, ...] = ()  # without the *
+    has_contacts: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """True if no user has a source address, a fixed contact or a block."""
+        return not (self.masks or self.block_lengths or self.has_contacts)
+
+    def merge(self, other: TrunkSummary) -> TrunkSummary:
+        """Return a summary that covers the records of both, with the longest prefixes first."""
+        return self._replace(
+            masks=tuple(sorted({*self.masks, *other.masks}, reverse=True)),
+            block_lengths=tuple(sorted({*self.block_lengths, *other.block_lengths}, reverse=True)),
+            has_contacts=self.has_contacts or other.has_contacts,
+        )
+
+
+class TrunkRecords:
+    """One process's view of the trunk table. `use_domain` is the setting in `[auth]`."""
+
+    def __init__(self, table: DirectoryTable, use_domain: bool) -> None:
+        self.table = table
+        self.use_domain = use_domain
+
+    def read(self, key: bytes) -> Any:
+        """Return a record, or None."""
+        payload = self.table.read(key)
+        return None if payload is None else orjson.loads(payload)
+
+    def read_summary(self) -> TrunkSummary:
+        """Return the summary, which is empty until the database has been read."""
+        read_at, masks, lengths, has_contacts, *_ = self.read(SUMMARY_KEY) or TrunkSummary()
+        return TrunkSummary(read_at, tuple((bits, mask) for bits, mask in masks), tuple(lengths), has_contacts)
+
+    def build_user_key(self, aor: bytes) -> bytes:
+        """Return the key of a user's record. Without `use_domain`, all domains share their users."""
+        return USER_KEY_PREFIX + (aor if self.use_domain else aor.rpartition(b"@")[0])
+
+    def get_contacts(self, aor: bytes) -> list[str]:
+        """Return a user's fixed contacts, the main one first."""
+        record = self.read(self.build_user_key(aor))
+        return record[1] if record else []
+
+    def list_address_owners(self, host: bytes, summary: TrunkSummary) -> list[tuple[str, str]]:
+        """Return a tech prefix and an AoR for each source address that contains an IP address."""
+        try:
+            packed = socket.inet_pton(socket.AF_INET6 if b":" in host else socket.AF_INET, host.strip(b"[]").decode())
+        except (OSError, ValueError):
+            return []
+        number, bits = int.from_bytes(packed, "big"), 8 * len(packed)
+        keys = (_build_key(bits, mask, number) for length, mask in summary.masks if length == bits)
+        return [(prefix, aor) for key in keys for prefix, aor in self.read(key) or ()]
+
+    def list_blocks(self, number: str, summary: TrunkSummary) -> list[dict[str, str]]:
+        """Return the owners by domain of each block that contains a number, the smallest block first."""
+        if not summary.block_lengths or not _NUMBER.fullmatch(number):
+            return []
+        keys = (build_block_key(number[:length] + "*") for length in summary.block_lengths if length <= len(number))
+        return [owners for key in keys if (owners := self.read(key))]
+
+
+def build_network_key(address: SourceAddress) -> bytes:
+    """Return the key of the record that lists the users who have a network."""
+    network = address.network
+    return _build_key(network.max_prefixlen, network.prefixlen, int(network.network_address))
+
+
+def _build_key(bits: int, mask: int, number: int) -> bytes:
+    return b"%b%d/%d/%x" % (NETWORK_KEY_PREFIX, bits, mask, number >> (bits - mask))
+
+
+def build_block_key(block: str) -> bytes:
+    """Return the key of a block such as `+49305552*`."""
+    return BLOCK_KEY_PREFIX + block.encode()
