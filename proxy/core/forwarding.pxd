@@ -46,7 +46,7 @@ cdef class ForwardingState:
     cdef public Message message
     cdef readonly int listener
     cdef readonly bint is_invite
-    cdef public bytes request_uri
+    cdef public bytes request_uri, addressed_uri
     cdef public bytes top_via
     cdef public bytes source_host_and_connection
     cdef readonly Address source

@@ -92,6 +92,7 @@ class ForwardingState:
         self.listener = listener
         self.is_invite = message.data[message.start] == ord("I") and message.method == "INVITE"
         self.request_uri = message.request_uri
+        self.addressed_uri = message.request_uri  # the sender's choice; strict routing takes it from Route
         self.top_via = b""
         # source host and connection, set when the first branch is built
         self.source_host_and_connection = b""
@@ -113,7 +114,7 @@ class ForwardingState:
         self.gateways_tried: list[tuple[Target, bytes]] | None = None
         self.is_media_relay_available = True  # False if no media relay accepted the call
         self.authenticated_caller = b""  # the authenticated sender as user@domain, unless it is a REGISTER
-        self.command: Any = None  # what the request makes a phone do, if its branches need a check (access/guard.py)
+        self.command: Any = None  # what the request makes a phone do, if its branches need a check (branch_check.py)
         # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.extra_route_params = b""
         self.uri_from_3xx_or_refer = b""  # the 3xx Contact or Refer-To that the policy is routing

@@ -273,6 +273,7 @@ class ServerRequest(PolicyRunner):
         self.has_own_route = remove_own_routes(forwarding)
         if not self.has_own_route and self.undo_topology_hiding():
             self.has_own_route = remove_own_routes(forwarding)
+        forwarding.addressed_uri = forwarding.request_uri
         if self.has_own_route:
             if forwarding.flow_tokens:
                 forwarding.rewrite_from_and_to_headers_in_dialog()

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from loadtests.phones.simple_agent import format_refer_to, format_replaces
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.features.access.permissions import Action, Role
-from tests.access.provider import ANN, BOB, OURS, Provider
+from tests.access.provider import ANN, BOB, OURS, SECOND_SITE, Provider
 from tests.support.features.toll_fraud_agents import CARRIER, INNER_VIA, PREMIUM, SERVER, Agent, Call, values
 
 ANONYMOUS = "sip:anonymous@anonymous.invalid"
@@ -188,6 +188,40 @@ def _in_call_to_partners_binding(sender: Sender, command: Command) -> None:
             call.send(command.method, *command.headers)
 
 
+def _by_strict_routing(sender: Sender, command: Command) -> None:
+    """A server that finds its own Record-Route in the Request-URI takes the target from the last Route."""
+    target = f"sip:{BOB}@{sender.provider.address_of(sender.provider.bob)}"
+    sender.start(command.method, f"sip:{SERVER};lr;did=1", *command.headers, f"Route: <{target}>")
+
+
+def _along_copied_route(sender: Sender, command: Command) -> None:
+    """The signature of a Route is valid on every node, so a party can make a request pass both."""
+    provider = sender.provider
+    sender.start("INVITE", sender.partner.aor)
+    for leg in [call for call in sender.partner.calls if call.route_set]:
+        original, own = (leg.remote_target, leg.route_set), leg.route_set[0]
+        leg.remote_target = f"sip:{BOB}@{provider.address_of(provider.bob)}"
+        leg.route_set = [own, own.replace(SECOND_SITE, SERVER), own]
+        leg.send(command.method, *command.headers)
+        leg.remote_target, leg.route_set = original
+
+
+def _in_call_with_maddr(sender: Sender, command: Command) -> None:
+    call, status = sender.start("INVITE", sender.partner.aor)
+    if status == 200:
+        call.remote_target += f";maddr={sender.provider.bob.host}"
+        call.send(command.method, *command.headers)
+
+
+def _back_to_forged_caller(header: str, sender: Sender, command: Command) -> None:
+    """The partner calls with a Contact or a Record-Route that leads the callee's requests to Bob."""
+    address, agent = sender.provider.address_of(sender.provider.bob), sender.agent
+    headers, contact = ([header.format(address=address)], "") if header else ([], f"sip:{BOB}@{address}")
+    sender.partner.dial(agent.aor if agent.credentials else agent.contact, *headers, contact=contact)
+    for call in agent.calls:
+        call.send(command.method, *command.headers)
+
+
 ADDRESSING: dict[str, Addressing] = {
     "by AoR": partial(_to_uri, f"sip:{BOB}@{OURS}", ""),
     "by AoR with the server's address": partial(_to_uri, f"sip:{BOB}@{SERVER}", ""),
@@ -211,6 +245,11 @@ ADDRESSING: dict[str, Addressing] = {
     "along the first route of another call": partial(_along_route_of_other_call, False),
     "in a call whose callee names his address": _in_call_with_forged_contact,
     "in a call to the partner's binding": _in_call_to_partners_binding,
+    "by strict routing": _by_strict_routing,
+    "along a copied route": _along_copied_route,
+    "in a call, with maddr": _in_call_with_maddr,
+    "in a call whose caller names his address": partial(_back_to_forged_caller, ""),
+    "in a call whose caller records his address": partial(_back_to_forged_caller, "Record-Route: <sip:{address};lr>"),
 }
 
 
@@ -268,9 +307,9 @@ def _retrieve(host: str, sender: Sender) -> bool:
     return bool(is_retrieved)
 
 
-def _park(is_transfer: bool, sender: Sender) -> bool:
+def _park(is_transfer: bool, first_uri: str, headers: tuple[str, ...], sender: Sender) -> bool:
     uri = f"sip:*7@{OURS}"
-    call, status = sender.start("INVITE", sender.partner.aor if is_transfer else uri)
+    call, status = sender.start("INVITE", sender.partner.aor if is_transfer else first_uri or uri, *headers)
     if is_transfer and status == 200:
         call.refer(uri)
     is_parked = _count_parked_calls(sender.provider)
@@ -279,14 +318,15 @@ def _park(is_transfer: bool, sender: Sender) -> bool:
     return bool(is_parked)
 
 
-def _replace(header: str, uri: str, sender: Sender) -> bool:
+def _replace(header: str, uri: str, spell: Callable[[str], str], sender: Sender) -> bool:
     """BLF shows watchers the identifiers of Bob's call."""
     provider = sender.provider
     call = provider.carrier.dial(provider.bob.aor)
     call = call if call.status == 200 else provider.ann.dial(provider.bob.aor)
     if call.status != 200:
         return False
-    sender.start("INVITE", uri.format(contact=provider.bob.contact), f"{header}: {format_replaces(call)}")
+    call_id, _, tags = format_replaces(call).partition(";")
+    sender.start("INVITE", uri.format(contact=provider.bob.contact), f"{header}: {call_id};{spell(tags)}")
     return any(values(invite, header) for invite in provider.bob.requests("INVITE"))
 
 
@@ -329,11 +369,21 @@ ATTEMPTS: dict[Action, dict[str, Attempt]] = {
         "parked by AoR": partial(_retrieve, OURS),
         "parked with the server's address": partial(_retrieve, SERVER),
     },
-    Action.PARK: {"the own call by AoR": partial(_park, False), "by a transfer": partial(_park, True)},
+    Action.PARK: {
+        "the own call by AoR": partial(_park, False, "", ()),
+        "by a transfer": partial(_park, True, "", ()),
+        "by strict routing": partial(_park, False, f"sip:{SERVER};lr;did=1", (f"Route: <sip:*7@{OURS}>",)),
+    },
     Action.REPLACE: {
-        f"{header} {name}": partial(_replace, header, uri)
+        f"{header} {name}": partial(_replace, header, uri, spell)
         for header in ("Replaces", "Join")
-        for name, uri in [("by AoR", _BOB_AT_HOME), ("by Contact", "{contact}")]
+        for name, uri, spell in [
+            ("by AoR", _BOB_AT_HOME, str),
+            ("by Contact", "{contact}", str),
+            ("by a number that his colleague forwards to him", f"sip:*9@{OURS}", str),
+            ("in capitals", _BOB_AT_HOME, str.upper),
+            ("with tags that the server does not find", _BOB_AT_HOME, lambda tags: tags + "x"),
+        ]
     },
     Action.HAND_OVER: {"his call by AoR": _hand_over},
 }

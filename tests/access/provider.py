@@ -67,8 +67,12 @@ class Attachment(NamedTuple):
 class Provider:
     """One or two nodes with a policy, a carrier, a voicemail server, a trusted address and the users' phones."""
 
-    def __init__(self, directory: Path, policy: str, layout: str = "udp", is_tracked: bool = True) -> None:
+    def __init__(
+        self, directory: Path, policy: str, layout: str = "udp", is_tracked: bool = True, settings: str = ""
+    ) -> None:
+        self._settings = settings
         self.layout, self._directory, self._is_tracked = layout, directory, is_tracked
+        self.theirs = OURS if layout == "one tenant" else THEIRS
         self.kits = {SERVER: self._create_node(SERVER, policy)}
         self.kit = self.kits[SERVER]
         if layout == "two sites":
@@ -81,7 +85,7 @@ class Provider:
         self.carrier, self.voicemail, self.trusted = (Agent(self, host) for host in (CARRIER, VOICEMAIL, TRUSTED))
         self.stranger = Agent(self, "203.0.113.99")
         self.bob, self.ann, self.cay = (self._add_phone(user, OURS) for user in (BOB, ANN, CAY))
-        self.eve, self.fay = (self._add_phone(user, THEIRS) for user in (EVE, FAY))
+        self.eve, self.fay = (self._add_phone(user, self.theirs) for user in (EVE, FAY))
         self.bobs_tablet = self._add_phone(BOB, OURS)  # it is not registered
         self._register(self.bob, self.ann, self.cay, self.eve, self.fay)
         for kit in self.kits.values():
@@ -92,17 +96,17 @@ class Provider:
         directory = self._directory / host
         directory.mkdir(parents=True)
         realm, has_auth = OURS if self.layout == "shared realm" else "", host != EDGE
-        options = {"ours": OURS, "theirs": THEIRS, "host": host, "realm": realm, "has_auth": str(has_auth).lower()}
+        options = {"ours": OURS, "theirs": self.theirs, "host": host, "realm": realm, "has_auth": str(has_auth).lower()}
         if self.layout == "tls":
             generate_certificate(directory)
         tls = _TLS_SETTINGS.format(host=host) if self.layout == "tls" else ""
-        (directory / "sipherd.toml").write_text(_SETTINGS.format(tls=tls, **options))
+        (directory / "sipherd.toml").write_text(_SETTINGS.format(tls=tls, **options) + self._settings)
         (directory / "policy.py").write_text(policy)
         hosts = _GATEWAY_SETS if has_auth else {"pbx": SERVER}
         sets = {
             name: {"members": {name: {"uri": f"sip:{at}"}}, "keep_uri": name == "pbx"} for name, at in hosts.items()
         }
-        users = [f"{user}@{OURS}" for user in (ANN, BOB, CAY)] + [f"{user}@{THEIRS}" for user in (EVE, FAY)]
+        users = [f"{user}@{OURS}" for user in (ANN, BOB, CAY)] + [f"{user}@{self.theirs}" for user in (EVE, FAY)]
         is_tracked = self._is_tracked or not has_auth
         kit = PolicyKit(
             directory / "policy.py",

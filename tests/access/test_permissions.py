@@ -186,8 +186,9 @@ def test_subscription_of_an_earlier_version_is_checked_at_its_refresh(tmp_path, 
 def test_user_behind_a_trusted_edge_proxy_is_not_trusted(tmp_path):
     provider = Provider(tmp_path, OPEN_POLICY, "edge proxy")
     provider.trust_edge_proxy()
-    for action in COMMANDS:
-        assert list_failures(provider, action, {Role.SAME_TENANT}, " by AoR", " in a call to him") == []
+    for action in (*COMMANDS, Action.REPLACE, Action.HAND_OVER):
+        role = Role.OWNER if action is Action.HAND_OVER else Role.SAME_TENANT
+        assert list_failures(provider, action, {role}, " by AoR", " in a call to him") == []
         for name, attempt in ATTEMPTS[action].items():
             assert not attempt(Sender(provider, Role.OTHER_TENANT, IDENTITIES["own address"])), name
             provider.reset()
@@ -227,7 +228,7 @@ def _permit(*_):
 
 CHECKS = {
     "each branch": (guard, "check_branch", lambda *_: 0),
-    "Replaces": (guard, "reject_replaces_if_unauthorized", _permit),
+    "Replaces": (guard, "check_referenced_calls", _permit),
     "the sender of a forwarded call": (
         branch_check,
         "find_sender",
@@ -236,9 +237,12 @@ CHECKS = {
     "the route through a peer": (branch_check, "_is_checked_by_peer_node", lambda forwarding, _: forwarding.dialog_id),
     "a subscription to an address": (
         branch_check,
-        "_may_be_presence_elsewhere",
-        lambda forwarding, target: not target.aor,
+        "_is_subscription_at_server",
+        lambda forwarding, target, _: not target.aor,
     ),
+    "a second placeholder": (branch_check, "_may_be_passed_again", lambda *_: False),
+    "maddr behind a proxy": (owner, "_destination_of", owner.contact_hostport),
+    "the hops of a route set": (owner, "_list_later_hops", lambda *_: set()),
     "the source of a REGISTER": (owner, "hosts_traversed_by_register", lambda *_: []),
     "the port of a REGISTER": (owner, "_names_other_port", lambda *_: False),
     "the rest of a Path": (owner, "_path_leads_to_sender", _permit),

@@ -174,7 +174,7 @@ CLEANUP_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_USES_MEDIA_RELAY
 LEG_FLAG_BYE_SEEN: Final = 1  # a BYE was seen, possibly before the answer
 FLAG_BYE_TO_CALLEE_PENDING: Final = 2  # our own BYE has no final response yet
 FLAG_BYE_TO_CALLER_PENDING: Final = 4
-# the callee is not a registered phone (voicemail, gateway)
+# the callee was not called as a user's contact (voicemail, gateway, a URI), or only after a gateway
 LEG_FLAG_CALLEE_IS_EXTERNAL: Final = 8
 LEG_FLAG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
 LEG_FLAG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died

@@ -10,7 +10,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.privacy import claimed_caller_uri
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.view import Party
-from proxy.features.access.parties import initial_host_of, verified_aor
+from proxy.features.access.parties import find_user_of_party, initial_host_of, verified_aor
 from proxy.features.access.permissions import NOBODY, TRUSTED, Action, Actor, is_permitted
 from proxy.features.access.tenants import are_in_same_tenant
 from proxy.features.auth.authentication import Authentication
@@ -92,8 +92,20 @@ def find_user_of_sending_leg(forwarding: ForwardingState) -> bytes:
 
     Each party knows both tags and could pose as the other, so the request must also come from that party's host.
     """
+    sender = find_verified_sending_leg(forwarding)
+    if sender is None:
+        return b""
+    worker = forwarding.worker
+    is_answered = sender.is_caller or sender.answered_at_ms > 0  # a callee's binding may have expired since then
+    return verified_aor(worker, sender) or (
+        find_user_of_party(worker.registrar.rules.domains, sender) if is_answered else b""
+    )
+
+
+def find_verified_sending_leg(forwarding: ForwardingState) -> Party | None:
+    """Return the party of a tracked call that has a request's tags, is still in the call, and is at its source."""
     sender, message = find_sending_leg(forwarding), forwarding.message
     if sender is None or message.from_tag == message.to_tag:  # a callee can copy the caller's tag
-        return b""
+        return None
     is_at_host = initial_host_of(sender) == normalize_host_of_address(forwarding.source)
-    return verified_aor(forwarding.worker, sender) if is_at_host else b""
+    return sender if is_at_host and sender.is_in_call else None

@@ -17,8 +17,11 @@ _STATE_EVENTS: Final = frozenset(
 )
 
 
-def find_command(message: Message) -> Action | None:
-    """Return what a request would make a phone do, or None if it is harmless."""
+def find_command(message: Message, is_in_call: bool = False) -> Action | None:
+    """Return what a request would make a phone do, or None if it is harmless.
+
+    `is_in_call` says that its dialog is known to be a call's, so that a SUBSCRIBE in it refreshes nothing but a REFER.
+    """
     method = message.method
     if method == "REFER":
         return Action.REFER
@@ -27,7 +30,9 @@ def find_command(message: Message) -> Action | None:
         return None if events <= _STATE_EVENTS else Action.NOTIFY
     if method == "SUBSCRIBE":
         # Within a dialog, it is either a refresh, or a new subscription within a call.
-        return Action.SUBSCRIBE if not message.to_tag or b"dialog" in list_event_packages(message) else None
+        events = list_event_packages(message)
+        is_new = not message.to_tag or b"dialog" in events or (is_in_call and events != {b"refer"})
+        return Action.SUBSCRIBE if is_new else None
     return Action.AUTO_ANSWER if method in ("INVITE", "UPDATE") and asks_for_auto_answer(message) else None
 
 

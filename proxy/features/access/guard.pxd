@@ -14,10 +14,13 @@ cdef class AccessGuard(Feature):
     cpdef object on_in_dialog_request(self, ForwardingState forwarding_state, object policy)
     @cython.locals(received=ServerRequest, forwarding=ForwardingState, message=Message, may_replace=bint)
     cpdef before_relay(self, object request, list targets)
+    @cython.locals(status=int)
     cpdef int check_destination(
         self, ForwardingState forwarding_state, Target target, Address address,
         bint is_from_dns) except -1
 
+@cython.locals(index=Py_ssize_t)
+cdef bint _has_parameter_with_i(bytes uri) except -1
 cdef bint _is_refer(Message request) except -1
 @cython.locals(data=bytes, letter=int, index=int)
 cdef bint _may_be_command(Message request) except -1

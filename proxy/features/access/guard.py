@@ -11,9 +11,16 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.request import ServerRequest
-from proxy.features.access.branch_check import check_branch, identify_command_sender, prepare_branch_check
+from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
+from proxy.features.access.actor import find_verified_sending_leg
+from proxy.features.access.branch_check import (
+    check_branch,
+    check_intercom_uri,
+    identify_command_sender,
+    prepare_branch_check,
+)
 from proxy.features.access.refer import identify_refer_sender, reject_refer_if_unauthorized
-from proxy.features.access.replaces import reject_replaces_if_unauthorized
+from proxy.features.access.replaces import check_referenced_calls
 from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.topology_hiding.dialog_references import may_reference_dialog
@@ -50,15 +57,38 @@ class AccessGuard(Feature):
         if has_several_tenants(received.worker.registrar.rules.domains):
             prepare_branch_check(request)
             if may_replace:
-                reject_replaces_if_unauthorized(request)
-        elif len(forwarding.dialog_id) > 0 and received.in_dialog and not _is_refer(message):
-            prepare_branch_check(request)  # the policy decides on all other requests of a single tenant
+                check_referenced_calls(request)
+        elif _needs_check_with_one_tenant(request):
+            prepare_branch_check(request)
 
     def check_destination(
         self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Return 0 if a branch may be sent to `address`, and otherwise the status with which it fails."""
+        if forwarding_state.is_invite and _has_parameter_with_i(target.uri):
+            status = check_intercom_uri(forwarding_state, target, address)
+            if status:
+                return status
         return 0 if forwarding_state.command is None else check_branch(forwarding_state, target, address)
+
+
+def _needs_check_with_one_tenant(request: ProxyRequest) -> bool:
+    """Return True for the requests on which the policy cannot decide, because it does not see their sender."""
+    forwarding = request.forwarding
+    if not request.in_dialog:
+        return request.forwarded_by is not None
+    if request.method == "REFER" or not forwarding.dialog_id:  # refer.py leaves a REFER of a peer's call to the peer
+        return forwarding.dialog_id == PLACEHOLDER_DIALOG_ID
+    sender = find_verified_sending_leg(forwarding)
+    return sender is None or not sender.is_gateway()  # which includes any server that the policy has chosen
+
+
+def _has_parameter_with_i(uri: bytes) -> bool:
+    """Return False if a URI certainly has no parameter `intercom`. This is much faster than parsing it."""
+    for index in range(len(uri) - 1):
+        if uri[index] == ord(";") and (uri[index + 1] | 0x20 == ord("i") or uri[index + 1] == ord("%")):
+            return True
+    return False
 
 
 def _is_refer(request: Message) -> bool:

@@ -13,8 +13,10 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.dialog.legs.nat import is_private_address
 from proxy.dialog.view import Party
-from proxy.features.access.parties import find_user_of_party, get_live_bindings, local_aor
+from proxy.features.access.parties import get_live_bindings, local_aor
 from proxy.features.access.permissions import Actor
+from proxy.features.dialog_tracking.in_dialog.target_refresh import find_user_of
+from proxy.features.home_nodes.forwarding import is_operation_at_peer
 from proxy.features.toll_fraud.destinations import (
     are_same_carrier_or_pbx,
     hosts_traversed_by_register,
@@ -120,39 +122,59 @@ def _names_other_port(worker: WorkerContext, binding: Target) -> bool:
 
 def _is_chosen_by_policy(forwarding: ForwardingState, target: Target) -> bool:
     """Return True if the next hop of an initial request is none that its sender, a 3xx or a REFER has named."""
-    if target.next_hop:
+    if target.next_hop or is_operation_at_peer(target):  # that site does its own check
         return True
     if target.received or forwarding.get_remaining_routes():
         return False
     host = canonical_uri_host(target.uri)
-    return host not in map(canonical_uri_host, (forwarding.message.request_uri, forwarding.uri_from_3xx_or_refer))
+    return host not in map(canonical_uri_host, (forwarding.addressed_uri, forwarding.uri_from_3xx_or_refer))
 
 
 def _find_owner_of_leg(forwarding: ForwardingState, target: Target, address: Address, party: Party) -> bytes | None:
     """Return the user of an in-dialog request's recipient, if the request really goes there."""
     worker = forwarding.worker
-    aor = find_user_of_party(worker.registrar.rules.domains, party) if party.is_in_call else b""
-    if not aor:
+    aor = find_user_of(worker.registrar.rules.domains, party)
+    if not (aor or party.is_caller or party.is_gateway()):  # called by its Contact; the bindings decide below
+        aor = local_aor(worker, party.uri)
+    if not aor or not party.is_in_call:
         return None if is_trusted_source(worker, address) else UNKNOWN_OWNER
     routes = b", ".join(forwarding.get_remaining_routes())
-    if routes != party.route_set or (routes and contact_hostport(target.uri) != contact_hostport(party.contact)):
+    if routes != party.route_set or (routes and _destination_of(target.uri) != _destination_of(party.contact)):
         return UNKNOWN_OWNER
-    has_called_from_there = party.is_caller and party.address.partition(b";")[0] == address.hostport
+    # A proxy would pass the request on to any Contact, so behind one only a binding proves where the user is.
+    has_called_from_there = party.is_caller and not routes and party.address.partition(b";")[0] == address.hostport
     return aor if has_called_from_there or _is_registered_at(forwarding, aor, target, address) else UNKNOWN_OWNER
 
 
 def _is_registered_at(forwarding: ForwardingState, aor: bytes, target: Target, address: Address) -> bool:
     """Return True if a branch that was not taken from a user's bindings reaches one of that user's phones."""
-    worker, contact = forwarding.worker, contact_hostport(target.uri)
+    worker, destination = forwarding.worker, _destination_of(target.uri)
     is_via_home_node = normalize_host_of_address(address) in worker.features[GatewayAndTrustedAddresses].cluster_hosts
     for binding in get_live_bindings(worker, aor):
+        if not _list_later_hops(forwarding) <= {*_list_hosts([binding.path]), normalize_host_of_address(address)}:
+            continue
         hostport = binding.received.partition(b";")[0] or contact_hostport(binding.uri)
         if not binding.path and address.hostport == hostport:
             owner = find_owner_of_binding(worker, binding, address)
-        elif contact == contact_hostport(binding.uri) and (binding.path or is_via_home_node):
+        elif destination == _destination_of(binding.uri) and (binding.path or is_via_home_node):
             owner = find_owner_of_binding(worker, binding, None if is_via_home_node else address)
         else:
             continue
         if owner:
             return True
     return False
+
+
+def _list_later_hops(forwarding: ForwardingState) -> set[bytes]:
+    """Return the hosts in a request's Route that are not the cluster's. Any party can add one to a route set."""
+    own_hosts = forwarding.worker.features[GatewayAndTrustedAddresses].cluster_hosts
+    return {*_list_hosts(forwarding.get_remaining_routes())} - own_hosts
+
+
+def _list_hosts(routes: list[bytes]) -> list[bytes]:
+    return [canonical_uri_host(route.uri) for route in parse_routes([*filter(None, routes)])]
+
+
+def _destination_of(uri: bytes) -> tuple[bytes, bytes]:
+    """Return what decides where a further proxy sends a request for a URI: its host and port, and any maddr."""
+    return contact_hostport(uri), canonical_uri_host(uri)

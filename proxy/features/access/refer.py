@@ -96,7 +96,7 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
     forwarding: ForwardingState = request.forwarding
     # a user must not address an out-of-dialog REFER to a gateway either
     if not request.in_dialog and not may_refer_without_authentication(forwarding):
-        forwarding.uri_from_3xx_or_refer = request.message.request_uri
+        forwarding.uri_from_3xx_or_refer = forwarding.addressed_uri
     reason = refer_denial_reason(forwarding, targets)
     if reason and not request.final_status:
         reject_refer(request, reason)

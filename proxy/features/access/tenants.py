@@ -9,7 +9,7 @@ def has_several_tenants(domains: Domains) -> bool:
     """Return True if more than one customer shares this server. Its IP addresses are no tenants."""
     if not domains.has_per_domain_users:
         return False
-    if domains.wildcard_domains or domains.accepts_any_domain:
+    if domains.wildcard_domains:
         return True
     first = b""
     for domain in domains.domain_by_host.values():

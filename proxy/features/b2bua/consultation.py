@@ -15,6 +15,7 @@ from proxy.dialog.view import Party
 from proxy.features.access.parties import may_act_as
 from proxy.features.access.permissions import Action, Actor, is_permitted
 from proxy.features.access.refer import reject_refer
+from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.dialog_tracking.in_dialog.target_refresh import find_user_of
@@ -37,7 +38,9 @@ async def find_consultation_call(
     if named is None:
         return None
     own_ends = [party.is_caller for party in (named, named.other) if await _is_own_leg(request, party, transferor)]
-    if transferor is not None and not own_ends:
+    transfer = None if request.dialog is None else request.dialog.transfer
+    is_repeated = transfer is not None and transfer.refer_request == request.message.data  # after a worker's crash
+    if transferor is not None and not own_ends and not is_repeated:
         reject_refer(request, b"the sender is no party to the call that Replaces names")
     contact = remote_target(request.message)
     found = find_call_of_transferor(bridged_calls, replaces, contact, lambda party: party.is_caller in own_ends)
@@ -49,6 +52,8 @@ async def find_consultation_call(
 async def _is_own_leg(request: ProxyRequest, party: Party, transferor: User | None) -> bool:
     """Return True if the sender of a REFER is at this end of a call, also under another of its names."""
     worker = request.worker
+    if not party.is_in_call and has_several_tenants(worker.registrar.rules.domains):  # it still knows the tags
+        return False
     if may_hand_over(worker, b"" if transferor is None else transferor.aor, party):
         return True
     if transferor is None:
@@ -63,10 +68,12 @@ def may_hand_over(worker: WorkerContext, transferor: bytes, party: Party) -> boo
     """Return True if the user `transferor` may give this end of a call away. b"" stands for a trusted address."""
     if Authentication not in worker.features:
         return True
+    domains = worker.registrar.rules.domains
     if not transferor:
+        if party.route_set and has_several_tenants(domains) and find_user_of(domains, party):
+            return False  # a user behind a trusted proxy
         address = parse_ip_address_from_uri(b"sip:" + party.address)
         return party.is_gateway() or (address is not None and is_trusted_source(worker, address))
-    domains = worker.registrar.rules.domains
     return is_permitted(domains, Actor(transferor), Action.HAND_OVER, find_user_of(domains, party))
 
 

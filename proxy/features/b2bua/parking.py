@@ -97,7 +97,7 @@ def _has_senders_choice_of_tenant(request: ProxyRequest) -> bool:
         return False
     chosen_uri = request.forwarding.uri_from_3xx_or_refer
     if not chosen_uri and not request.is_transfer_invite:
-        chosen_uri = request.message.request_uri
+        chosen_uri = request.forwarding.addressed_uri
     return bool(chosen_uri) and parse_uri(chosen_uri).host == request.uri.host
 
 

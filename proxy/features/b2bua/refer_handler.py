@@ -38,9 +38,11 @@ from proxy.dialog.feature_state.topology_hiding import (
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import Party
-from proxy.features.access.parties import local_aor, verified_aor
+from proxy.features.access.actor import find_sending_leg
+from proxy.features.access.parties import find_user_of_party, initial_host_of, local_aor, verified_aor
 from proxy.features.access.payers import user_for_aor
 from proxy.features.access.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
+from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
@@ -74,6 +76,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
 from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.media.bridged_media import has_media_relay, parse_stored_address
+from proxy.features.toll_fraud.protected import normalize_host_of_address
 from proxy.features.uac.change import Result
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
 from proxy.sip.address import Address, parse_address
@@ -276,8 +279,12 @@ async def billed_user(request: ProxyRequest) -> User | None:
     gateway or a trusted address; the new call is then authorised by that address, like any other.
     With `[auth]`, any other sender is rejected.
     """
-    if find_source_gateway(request) is not None or source_group(request) >= 0:
+    if find_source_gateway(request) is not None:
         return None
+    if source_group(request) >= 0:
+        if not (user := _find_user_behind_proxy(request)):
+            return None
+        request.forwarding.authenticated_caller = user
     if needs_authentication(request):
         return await authenticate(request, must_own_uri=False)
     # the dialog knows the user, although From does not name one
@@ -291,6 +298,22 @@ async def billed_user(request: ProxyRequest) -> User | None:
     uri = parse_uri(request.message.from_uri)
     domain = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) or uri.host
     return User(unescape_user(uri.user), domain, domain)
+
+
+def _find_user_behind_proxy(request: ProxyRequest) -> bytes:
+    """Return a user of the call if a trusted proxy has only passed this REFER on, and tenants must be kept apart.
+
+    The other party can use the sender's tags, so the result only says that a password is needed, and in which realm.
+    """
+    worker, sender = request.worker, find_sending_leg(request.forwarding)
+    domains = worker.registrar.rules.domains
+    if sender is None or Authentication not in worker.features or not has_several_tenants(domains):
+        return b""
+    host = normalize_host_of_address(request.source)
+    parties = [each for each in (sender, sender.other) if each.route_set and initial_host_of(each) == host]
+    if any(each is sender for each in parties) and not find_user_of_party(domains, sender):
+        return b""  # an outside caller who came through that proxy
+    return next(filter(None, (find_user_of_party(domains, each) for each in parties)), b"")
 
 
 def _registered_user_of_sender(request: ProxyRequest) -> User | None:

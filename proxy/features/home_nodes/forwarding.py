@@ -236,6 +236,11 @@ def filter_reachable_bindings(worker: WorkerContext, bindings: list[Target]) -> 
     ]
 
 
+def is_operation_at_peer(target: Target) -> bool:
+    """Return True for a target that `target_for_operation` has built."""
+    return not target.aor and _OPERATION_PATTERN.search(target.path) is not None
+
+
 def leads_to_woken_phone(target: Target, phone: Target) -> bool:
     """Return True if `target` was built to reach the binding `phone` at its home node after a push."""
     push = phone.push_notification_data

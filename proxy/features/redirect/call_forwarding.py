@@ -72,8 +72,15 @@ async def follow_redirect(
         best_uri = _next_redirect_uri(response, phone, called_uri, request.worker.registrar.rules.domains, visited)
     if phone is None or not best_uri:
         return _outcome_without_forwarding(480)
-    forward = Forward(phone.aor, parse_uri(best_uri), read_redirect_reason(response), called_uri.raw)
+    forward = Forward(phone.aor, parse_uri(best_uri), read_redirect_reason(response), _in_domain_of(phone, called_uri))
     return await _forward(request, forward, max_redirects)
+
+
+def _in_domain_of(phone: Target, called_uri: Uri) -> bytes:
+    """Return the called number in the domain of the user who has it, because a caller dials it in its own."""
+    domain = phone.aor.rpartition(b"@")[2]
+    is_elsewhere = called_uri.is_sip and called_uri.host != domain and b":" not in domain
+    return uri_with(called_uri, None, domain, None) if is_elsewhere else called_uri.raw
 
 
 def _note_called_aor(request: ProxyRequest) -> list[bytes]:

@@ -158,7 +158,7 @@ def mark_target_of_message(forwarding_state: ForwardingState, target: Target) ->
     worker = forwarding_state.worker
     if target.uri_source_flags or Authentication not in worker.features:
         return
-    is_senders_choice = canonical_uri_host(target.uri) == canonical_uri_host(forwarding_state.message.request_uri)
+    is_senders_choice = canonical_uri_host(target.uri) == canonical_uri_host(forwarding_state.addressed_uri)
     if is_senders_choice and (
         forwarding_state.authenticated_caller or not is_trusted_source(worker, forwarding_state.source)
     ):

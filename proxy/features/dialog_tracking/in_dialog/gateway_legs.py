@@ -35,7 +35,7 @@ def leads_to_gateway(
     """Return True if a target is a gateway, a trusted address, or another server that the policy has chosen."""
     if target.methods or target.path:  # a registered phone
         return False
-    if forwarding.gateways_tried is not None or target.next_hop or target.uri != forwarding.message.request_uri:
+    if forwarding.gateways_tried is not None or target.next_hop or target.uri != forwarding.addressed_uri:
         return True
     return address is not None and protected.is_trusted_source(address)
 

@@ -52,10 +52,14 @@ def find_user_of(domains: Domains, party: Party) -> bytes:
     if party.is_gateway() or party.is_caller or party.answered_at_ms:
         return find_user_of_party(domains, party)
     setup = load_pending_invite_state(party.dialog)
-    for branch in () if setup is None else setup.branches:
-        if branch.destination is not None and branch.destination.hostport_with_uri_params == party.address:
-            return branch.target.aor
-    return b""
+    targets = [
+        branch.target
+        for branch in (() if setup is None else setup.branches)
+        if branch.destination is not None and branch.destination.hostport_with_uri_params == party.address
+    ]
+    # The members of a ring group may all be behind one proxy.
+    called = [target for target in targets if target.uri == party.contact] or targets
+    return called[0].aor if called else b""
 
 
 def _log_ignored_contact(request: ForwardingState, gateway: Party) -> None:
