@@ -20,9 +20,10 @@ OURS = "+4930555"  # the prefix of our numbers
 PORTED_OUT = "ported-out"  # the user who has those of them that another provider now serves
 MOBILE = ("+4915", "+4916", "+4917")
 PREMIUM = ("+49900", "+49137", "+49118", "+4910")  # and those that `phonenumbers` knows, in any country
-SHORT_CODES = ("115", "116116", "116117")  # sent to a carrier as they are dialled
+SHORT_CODES = ("115", "116111", "116116", "116117", "116123")  # sent to a carrier as they are dialled
 PARKING = ("701", "702", "703")  # a transfer parks a call there, and dialling retrieves it
 EMERGENCY_PREFIXES = {"berlin": "+4930198", "hamburg": "+4940198"}  # examples: your carrier assigns them
+CALLBACK_SECONDS = 1800  # after a user's emergency call, that user's phones ring whatever the settings say
 CENTS_PER_MINUTE = {"national": 1, "mobile": 5, "international": 20, "premium": 200, "satellite": 800}
 FORWARD_CODES = {"21": "forward_always", "67": "forward_busy", "61": "forward_no_answer", "62": "forward_unreachable"}
 SWITCH_CODES = {"26": "do_not_disturb", "77": "reject_anonymous"}
@@ -40,7 +41,7 @@ def matching(pattern: str, example: str) -> AfterValidator:
 
 
 TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"
-Number = Annotated[str, matching(r"(\+[1-9][0-9]{7,14})?", "+4915112345678")]
+Number = Annotated[str, matching(rf"(\+[1-9][0-9]{{7,14}}|{'|'.join(SHORT_CODES)})?", "+4915112345678")]
 Hours = Annotated[str, matching(f"{TIME}-({TIME}|24:00)", "08:00-18:00")]
 Day = Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
 DAYS: list[Day] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
@@ -121,7 +122,7 @@ async def route(request: sipherd.Request, caller: sipherd.User | None) -> None:
 async def call_user(request: sipherd.Request, callee: sipherd.User) -> None:
     """Ring a user's phones, or forward the call as the user's settings say. Voicemail takes what is left."""
     settings: Service = callee.settings
-    if request.method == "MESSAGE" or request.is_emergency:  # no setting diverts an emergency centre's call
+    if request.method == "MESSAGE" or may_be_emergency_callback(request, callee):
         await request.relay(await request.lookup_number())
         return
     if settings.reject_anonymous and request.is_anonymous:
@@ -142,7 +143,15 @@ async def call_user(request: sipherd.Request, callee: sipherd.User) -> None:
         mailbox = quote(callee.name, safe="+")
         request.change_uri(user=mailbox)
         request.headers.add("Diversion", f"<sip:{mailbox}@{callee.domain}>;reason={reason};counter=1")
+        if dialog := request.dialog:
+            dialog.set_variable("price", None)  # that of a failed forward
         await request.relay_to("voicemail")
+
+
+def may_be_emergency_callback(request: sipherd.Request, callee: sipherd.User) -> bool:
+    """Return True for a call that no setting may divert. Most emergency centres do not mark their callbacks."""
+    is_marked = request.gateway and request.headers.get("Priority", "").lower() == "psap-callback"  # RFC 7090
+    return bool(request.is_emergency or is_marked or request.table("spent").get(f"emergency {callee.aor}"))
 
 
 def choose_forward(result: sipherd.RelayResult, settings: Service) -> tuple[str, str]:
@@ -187,15 +196,17 @@ async def call_carrier(request: sipherd.Request, payer: sipherd.User, number: st
             dialog.set_variable("price", str(price))
             dialog.set_timeout(min(dialog.timeout, 60 * (cents_left // price)))
         request.change_uri(user=number)
-        if request.to_uri.user != number and not request.transferred_by:  # some carriers route by To
+        if request.to_uri.user != number and not request.transferred_by:  # a forward keeps the original callee
             request.change_to(user=number)
         await request.relay_to("mobile" if number.startswith(MOBILE) else "carriers")
 
 
 async def call_emergency_centre(request: sipherd.Request, caller: sipherd.User, dialled: str) -> None:
     """Send an emergency call to the centre of the caller's location. Nothing bars or limits it."""
-    if prefix := EMERGENCY_PREFIXES.get(caller.settings.location):
-        number = "112" if request.uri.scheme == "urn" else dialled.lstrip("+")
+    request.table("spent").set(f"emergency {caller.aor}", 1, seconds=CALLBACK_SECONDS)
+    prefix = EMERGENCY_PREFIXES.get(caller.settings.location, "")
+    if prefix or dialled.endswith("#"):  # some adapters send the key that ends the dialling
+        number = "112" if request.uri.scheme == "urn" else dialled.strip("+#")
         request.uri = f"sip:{prefix}{number}@{caller.domain}"
     await request.relay_to("carriers")
 
@@ -237,7 +248,8 @@ async def run_star_code(request: sipherd.Request, user: sipherd.User, dialled: s
         request.reply(484)
         return
     request.change_uri(user="saved" if changes else "*97")  # the voicemail server plays the confirmation
-    await request.relay_to("voicemail")
+    if not (await request.relay_to("voicemail")).ok and changes:
+        request.reply(603, "Setting Stored")
 
 
 @sipherd.on_request("SUBSCRIBE")
@@ -304,6 +316,6 @@ def classify(number: str) -> set[str]:
     classes = {"international" if is_foreign else "mobile" if number.startswith(MOBILE) else "national"}
     if number.startswith(PREMIUM) or phonenumbers.number_type(parsed) == phonenumbers.PhoneNumberType.PREMIUM_RATE:
         classes.add("premium")
-    if region == "001":  # a country code that belongs to no country
+    if region == "001" and parsed.country_code != 800:  # a code that belongs to no country, and is not freephone
         classes.add("satellite")
     return classes

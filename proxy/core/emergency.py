@@ -31,7 +31,7 @@ class EmergencyMatcher:
         self._max_number_length = max(map(len, self.numbers), default=0)
         urns = [entry for entry in entries if entry.startswith(b"urn:")]
         namespaces = [entry for entry in entries if entry not in self.numbers and entry not in urns]
-        uri_patterns = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
+        uri_patterns = [rb"(?:sips?|tel):\+?%b(?:#|%%23)?(?=[@;>\s]|$)" % number for number in self.numbers]
         # a URN also matches its subservices
         uri_patterns += [rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns]
         self._uri_pattern = re.compile(b"|".join(uri_patterns) or b"(?!)", re.IGNORECASE)

@@ -475,3 +475,24 @@ def test_only_the_voicemail_server_sends_unsolicited_mwi(provider):
     assert where(provider.call_in(BOB, "NOTIFY", BOX, Event="check-sync")) == 403
     assert where(provider.call_in(BOB, "NOTIFY", NORTH, **MWI)) == 403
     assert where(provider.dial(BOB, method="NOTIFY", **MWI)) == 403
+
+
+@pytest.mark.parametrize("headers", [{"Priority": "psap-callback"}, {"Resource-Priority": "esnet.0"}])
+def test_marked_callback_passes_the_settings_only_from_a_carrier(provider, headers):
+    provider.set(BOB, do_not_disturb=True)
+    assert [where(provider.call_in(**headers)), where(provider.dial(BOB, **headers))] == [BOB, f"box {BOB}"]
+
+
+@pytest.mark.parametrize("dialled", ["112", "112#"])
+def test_unmarked_callback_rings_for_half_an_hour_after_an_emergency_call(provider, dialled):
+    provider.set(BOB, forward_always=MOBILE, reject_anonymous=True)
+    assert where(provider.dial(dialled, BOB)) == "north 112"
+    assert where(provider.call_in(Privacy="id")) == BOB
+    provider.advance(1_801)
+    assert where(provider.call_in(Privacy="id")) == 433
+
+
+def test_short_code_is_a_forwarding_target_and_freephone_is_not_barred(provider):
+    confirmation = provider.dial("*21*116117#", BOB)
+    assert where(provider.answer(confirmation, 503)[-1]) == 603
+    assert [where(provider.call_in()), where(provider.dial("+80012345678"))] == ["north 116117", "north +80012345678"]

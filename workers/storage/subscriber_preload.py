@@ -4,8 +4,9 @@
 its own. While enough users authenticate, the whole `subscriber` table is therefore read before the entries expire. An
 entry is valid for `cache_ttl` after the database has last confirmed it, just like the result of a lookup.
 
-**Standby.** A cluster node that looks up no users must still be able to take over while a shared database is down. It
+**Standby.** A cluster node that looks up no users must still be able to take over while its database is down. It
 reads users and aliases in a slow, endless cycle, and stores them as expired, so that they serve only during an outage.
+So does a node with the user directory, which would otherwise know a user's settings in an outage but not the password.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_indicator
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.user_directory import is_directory_in_use
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
@@ -81,6 +83,7 @@ class SubscriberPreloader:
         self._earlier_demand = self._count_demand()
         self._standby_cycle = self._copy_for_standby()
         self._next_standby_page_at = inf
+        self._are_passwords_used = False
 
     def on_lookups(self, count: int) -> None:
         """Record that workers have looked up `count` subscribers individually."""
@@ -88,8 +91,8 @@ class SubscriberPreloader:
 
     def on_digest_algorithm_query(self) -> None:
         """Start the standby's cycle if it is needed. Workers send that query only if they use the table's passwords."""
-        cluster = self._process_context.config.cluster
-        if cluster.is_clustering_enabled and not cluster.provisioned:
+        self._are_passwords_used = True
+        if self._process_context.config.cluster.is_clustering_enabled:
             self._next_standby_page_at = 0.0
 
     def restore_credentials(self, addresses: Iterable[tuple[str, str]], wall_s: int) -> None:
@@ -130,6 +133,12 @@ class SubscriberPreloader:
         self._wall_s = wall_s
         if next(self._renewal, False):
             return True
+        if (
+            self._next_standby_page_at == inf
+            and self._are_passwords_used
+            and is_directory_in_use(self._process_context)
+        ):
+            self._next_standby_page_at = 0.0
         if now >= self._next_standby_page_at:
             self._next_standby_page_at = now + next(self._standby_cycle)
         return now >= self._next_renewal_at and self._start_renewal_on_demand(now)

@@ -18,6 +18,7 @@ from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from tests.support.storage.sqlite_database import NOW, empty_database
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.user_directory import publish_directory_demand
 from workers.settings.cluster import ClusterSettings
 from workers.settings.sections import Config
 from workers.storage.cache_verification import UserCacheVerifier
@@ -176,6 +177,19 @@ def test_standby_keeps_users_and_aliases_only_for_an_outage(node, monkeypatch):
         node.execute("DELETE FROM subscriber WHERE username = 'u0'")
         node.now += node.cache.max_age_while_db_down_s
     assert node.cache.get_result(AliasQuery(b"a", b"b").cache_key).encoded_rows == b"u1\0c"
+
+
+@pytest.mark.parametrize("is_provisioned", [False, True])
+@pytest.mark.parametrize("has_directory", [False, True])
+def test_idle_users_are_kept_for_an_outage_in_a_cluster_or_with_the_directory(
+    node, monkeypatch, is_provisioned, has_directory
+):
+    monkeypatch.setattr(ClusterSettings, "is_clustering_enabled", is_provisioned)
+    monkeypatch.setitem(node.preloader._process_context.config.cluster.__dict__, "provisioned", is_provisioned)
+    publish_directory_demand(node.preloader._process_context, has_directory)
+    node.preloader.on_digest_algorithm_query()
+    assert not any(node.advance(2) for _ in range(11))
+    assert node.valid_users(is_database_down=True) == ({*NAMES} if is_provisioned or has_directory else set())
 
 
 def test_reload_frees_the_old_preloader(context):
