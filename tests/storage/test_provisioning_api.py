@@ -176,6 +176,8 @@ def test_user_is_returned_without_credentials(shared):
         "algorithms": ["MD5", "SHA-256", "SHA-512-256"],
         "suspended": False,
         "pbx": False,
+        "addresses": [],
+        "contacts": [],
         "settings": {},
     }
     assert api.request_and_assert_status(200, "GET", "users/alice%40Example.COM.") == alice

@@ -75,9 +75,9 @@ def test_each_command_is_in_effect_at_once(site):
 
 @only_on("sqlite")
 def test_cdrs_name_the_customer_and_the_numbers_before_the_carriers_prefix(site):
-    site.add_acme()
     site.node.start()
-    wait_for(lambda: site.try_calls() == WORKING)
+    site.add_acme()
+    assert site.try_calls() == WORKING
     path = site.node.directory / "cdr.jsonl"
     wait_for(lambda: {cdr["billed_to"] for cdr in read_cdr_file(path) if cdr["answer"]} == {ACME, CARRIER})
     fields = ("billed_to", "number", "dialled", "caller_id", "called_user")

@@ -5,7 +5,8 @@ the nodes' CDRs with what the parties observed.
 
 Two real servers run the set-up of docs/provider.md in network namespaces (requires root). Phones
 and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden, transferred and
-forwarded calls, and send RTP through an rtpengine on each node. At the end, what they saw is compared
+forwarded calls, and send RTP through an rtpengine on each node. Every third subscriber is a PBX that is
+known by its address, and one such customer is suspended. At the end, what the parties saw is compared
 with both nodes' CDRs, dialogs and call counts. A call may be silent only just after the loss of a relay.
 
 Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), pause
@@ -46,7 +47,8 @@ from loadtests.reliability.ledger import audit, harm
 from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
-from loadtests.reliability.ledger.traffic import ALL_SCENARIOS
+from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, SimulatedTraffic
+from loadtests.reliability.ledger.trunks import TrunkTraffic
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _DEFAULT_FAULTS: Final = (
@@ -94,7 +96,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
             inject_fault(pair, name, args.seconds)
 
     longest_s = len(names) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
-    return run_calls(args, directory, inject, longest_s, has_forwards=not args.first)
+    return run_calls(args, directory, inject, longest_s, has_service=not args.first)
 
 
 def run_calls(
@@ -103,20 +105,22 @@ def run_calls(
     inject: Callable[[ActiveStandbyPair], None],
     longest_s: float,
     pair_class: type[ActiveStandbyPair] = ActiveStandbyPair,
-    has_forwards: bool = False,
+    has_service: bool = False,
 ) -> tuple[LoadTestJsonReport, bool]:
     """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether it passed."""
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
+    packet_interval_s = 0 if args.relays == "none" else _PACKET_INTERVAL_S
+    traffic_class = TrunkTraffic if has_service else SimulatedTraffic
     with (
         NamespaceNetwork() as network,
         closing(pair_class(network, directory, args.keepalived, args.relays)) as pair,
         network.enter_namespace(PHONES_NAMESPACE),
-        closing(UserAgentEventLoop(args.seed, 0 if args.relays == "none" else _PACKET_INTERVAL_S)) as agent_network,
+        closing(UserAgentEventLoop(args.seed, packet_interval_s, traffic_class=traffic_class)) as agent_network,
     ):
         if args.witness:
             pair.add_witness()
-        if has_forwards:
-            pair.has_forwards, agent_network.traffic.default_scenarios = True, [*ALL_SCENARIOS]
+        if has_service:
+            pair.has_service, agent_network.traffic.default_scenarios = True, [*ALL_SCENARIOS]
         for node in pair.nodes:
             node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)

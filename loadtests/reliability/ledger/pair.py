@@ -21,6 +21,7 @@ from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_un
 from loadtests.nodes.tutorial import basic_provider_policy
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
+from loadtests.reliability.ledger.trunks import PBX_NETWORK
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.control.reload import reload_server
@@ -165,10 +166,11 @@ class ActiveStandbyPair:
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
         self.nodes = [HighAvailabilityNode(network, directory / str(node), node, relays) for node in setup.NODE_IPS]
         self.active_node, self.standby_node = self.nodes
+        network.run_ip_command(PHONES_NAMESPACE, "route", "add", "local", PBX_NETWORK, "dev", "lo")
         self.network, self._directory = network, directory
         self._uses_keepalived = uses_keepalived
         self.witness: RedisServer | None = None
-        self.has_forwards = False  # whether `start` also adds users who forward their calls
+        self.has_service = False  # whether `start` also adds trunk customers, and users who forward their calls
         # in monotonic time: when replication was cut, and when both nodes received traffic
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
@@ -203,7 +205,7 @@ class ActiveStandbyPair:
     def start(self, users: int) -> None:
         """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
         self.configure()
-        setup.add_users(self.active_node.database_url, users, self.has_forwards)
+        setup.add_users(self.active_node.database_url, users, self.has_service)
         for node in self.nodes:
             self._boot(node)
         if not self._uses_keepalived:

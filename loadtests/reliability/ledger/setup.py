@@ -25,6 +25,7 @@ from loadtests.reliability.ledger.traffic import (
     VIRTUAL_IP,
     settings_of_user,
 )
+from loadtests.reliability.ledger.trunks import SUSPENDED_USER, convert_to_trunks
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import build_password_update, write_users
 
@@ -82,12 +83,15 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     )
 
 
-def add_users(database_url: str, count: int, has_forwards: bool = False) -> None:
-    """Add subscribers for the first `count` phone numbers that the test calls use, also as users who forward."""
-    prefixes = (SUBSCRIBER_PREFIX, *FORWARDING_PREFIXES * has_forwards)
+def add_users(database_url: str, count: int, has_service: bool = False) -> None:
+    """Add subscribers for the first `count` phone numbers. With `has_service`, some forward and some are trunks."""
+    prefixes = (SUBSCRIBER_PREFIX, *FORWARDING_PREFIXES * has_service)
     names = [f"{prefix}{serial:05}" for prefix in prefixes for serial in range(1, count + 1)]
+    names += [SUSPENDED_USER] * has_service
     users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
     run_in_db_transaction(database_url, lambda db: [user.value for user in write_users(db, users, False)])
     if rows := [{"name": name, "settings": json.dumps(each)} for name in names if (each := settings_of_user(name))]:
         update = sqlalchemy.text("UPDATE subscriber SET settings = :settings WHERE username = :name")
         run_in_db_transaction(database_url, lambda db: db.execute(update, rows).rowcount)
+    if has_service:
+        run_in_db_transaction(database_url, lambda db: convert_to_trunks(db, names))

@@ -81,6 +81,7 @@ FORWARDING_SCENARIOS: Final = {
     "forward barred": CallScenario(1, _BARRED, 200, ("box",)),
 }
 ALL_SCENARIOS: Final = CALL_SCENARIOS | FORWARDING_SCENARIOS
+ALL_SCENARIOS["suspended"] = CallScenario(0, LANDLINE_PREFIX, 403, ())  # the caller is; see trunks.py
 
 
 def settings_of_user(number: str) -> dict[str, object]:
@@ -342,6 +343,8 @@ class SimulatedTraffic:
             agent.send_final_response(leg, 404)
             return
         call.callees.append(leg)
+        if call.scenario_name == "suspended":
+            call.problems.append(f"{agent.role} got a suspended customer's call")
         scenario = ALL_SCENARIOS[call.scenario_name]
         status = scenario.callee_response_status
         if agent.role == "phone" and scenario.forwarding_phone_status is not None:

@@ -38,7 +38,10 @@ def find_address_owner(request: ProxyRequest) -> AddressOwner | None:
     if not owners:
         return None
     if not request.in_dialog:
-        return select_address_owner(owners, unescape_user(message.uri.user))
+        owner = select_address_owner(owners, dialled := unescape_user(message.uri.user))
+        if owner is None and (users := [each.aor for each in owners if dialled.startswith(each.prefix)]):
+            request.worker.log.warning("address belongs to several users", users=b", ".join(users[:5]))
+        return owner
     dialog = request.dialog
     if dialog is not None and dialog.has_leg() and (party := dialog.sender().account):
         return next((AddressOwner(party, b"") for owner in owners if owner.aor == party), None)

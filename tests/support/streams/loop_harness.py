@@ -17,6 +17,7 @@ from proxy.shm.flows import FlowTable
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import CallIdToWorkerMap
+from proxy.shm.worker_table import WorkerTable
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from workers.runtime.internal_messages import InternalMessage
@@ -84,7 +85,7 @@ class Workers:
         self.returned: list[bytes] = []
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         tables = SimpleNamespace(
-            worker_table=None,
+            worker_table=WorkerTable.create(),
             inboxes=self.inboxes,
             worker_by_call_id_shard=CallIdToWorkerMap.create(None, count),
             process_table=ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS),
