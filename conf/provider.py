@@ -137,7 +137,8 @@ async def call_user(request: sipherd.Request, callee: sipherd.User) -> None:
     else:
         result = await request.relay(await request.lookup_number(), timeout=settings.ring_seconds)
         reason, target = choose_forward(result, settings)
-        if (await request.follow_redirect(result)).ok:
+        is_wrong_extension = result.response and result.status in (403, 404, 484) and request.uri.user != callee.name
+        if is_wrong_extension or (await request.follow_redirect(result)).ok:
             return
     if not (target and (await request.forward(target, by=callee, reason=reason)).ok):
         mailbox = quote(callee.name, safe="+")
@@ -203,12 +204,12 @@ async def call_carrier(request: sipherd.Request, payer: sipherd.User, number: st
 
 async def call_emergency_centre(request: sipherd.Request, caller: sipherd.User, dialled: str) -> None:
     """Send an emergency call to the centre of the caller's location. Nothing bars or limits it."""
-    request.table("spent").set(f"emergency {caller.aor}", 1, seconds=CALLBACK_SECONDS)
     prefix = EMERGENCY_PREFIXES.get(caller.settings.location, "")
     if prefix or dialled.endswith("#"):  # some adapters send the key that ends the dialling
         number = "112" if request.uri.scheme == "urn" else dialled.strip("+#")
         request.uri = f"sip:{prefix}{number}@{caller.domain}"
     await request.relay_to("carriers")
+    request.table("spent").set(f"emergency {caller.aor}", 1, seconds=CALLBACK_SECONDS)
 
 
 @sipherd.on_event("call_ended")

@@ -372,6 +372,10 @@ class DialogObserver:
         """Return the dialog that a request belongs to or creates; None if none is tracked."""
         return None
 
+    def find_user_of(self, party: Any) -> bytes:
+        """Return the user who authenticated as a call's caller, or whose binding was called; empty if there is none."""
+        return b""
+
     def before_forward(self, forwarding_state: ForwardingState, targets: list[Target] | None) -> int:
         """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
         code with which to reject it.

@@ -104,13 +104,13 @@ def test_rest_creates_a_trunk_and_keeps_addresses_unique(site):
 
 
 @by_default_on("postgresql")
-def test_csv_import_is_in_effect_at_once_and_the_export_imports_again(site):
+def test_csv_import_takes_effect_and_the_export_imports_again(site):
     site.node.start()
     others = "".join(f"+4930666{number:03},,1,10.0.{number}.0/24,\n" for number in range(30))
     rows = f'username,password,pbx,addresses,contacts\n{MAIN},,1,"{PBX}, 10.1.0.1",{site.contact}\n{others}'
     site.run("db", "import", "-", stdin=rows)
     site.run("db", "import-aliases", "-", stdin=f"alias,user\n{BLOCK},{ACME}\n")
-    assert site.try_calls() == WORKING
+    wait_for(lambda: site.try_calls() == WORKING)
     assert "31 unchanged" in site.run("db", "import", "-", stdin=site.run("db", "export"))
     for cell, message in [
         (PBX, f"line 2: {PBX} belongs to .{ACME[1:]}"),

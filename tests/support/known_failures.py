@@ -46,7 +46,7 @@ KNOWN_FAILURES = (
         "the switch returns during a trial of each node, and the standby's gets the first response",
     ),
     KnownFailure(
-        {340232: 1, 360542: 1, 361324: 1, 900014: 1},
+        {340232: 1, 360542: 1, 900014: 1},
         "nodes --faults=links",
         "silent",
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",

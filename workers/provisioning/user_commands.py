@@ -276,6 +276,8 @@ class UserAccount:
         texts = [path.read_bytes() for path in {script, *script.parent.glob("*.py")} if path.is_file()]
         if not any(name in text for name in _ALIAS_LOOKUP_METHODS for text in texts):
             self._report.warn(f"{script} ignores further numbers: call lookup_number() in place of lookup()")
+        if is_number_block(name) and not self._record["pbx"]:
+            self._report.warn(f"{self.id} is no PBX account, so it does not learn the extension: see `user add --pbx`")
         self._report.say(f"{self.id} has the number {alias}.")
 
     def remove_number(self, number: str) -> None:

@@ -101,7 +101,7 @@ class Request(RequestEditor):
         password: str | None = None,
         algorithms: Iterable[str] | None = None,
     ) -> Awaitable[User | None]:
-        """Authenticate the sender by digest (RFC 3261 §22), or by a user's [source address](business-trunks.md).
+        """Authenticate the sender by digest (RFC 3261 §22), or by a user's source address.
 
         Args:
             realm: The realm; by default the configured one or the user's domain.

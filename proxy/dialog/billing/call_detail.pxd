@@ -53,7 +53,7 @@ cdef int _add_profiles_and_variables_to_cdr(bytes encoded_dialog, tuple variable
 cdef int _add_optional_fields_to_cdr(bytes encoded_dialog, Py_ssize_t leg_offset) except -1
 @cython.locals(prefix=bytes, reasons=bytes)
 cdef int _add_reason_headers_to_cdr(bytes encoded_dialog) except -1
-@cython.locals(numbers=bytes, separator=Py_ssize_t, user=bytes)
+@cython.locals(numbers=bytes, separator=Py_ssize_t, end=Py_ssize_t, user=bytes)
 cdef int _add_invoice_fields_to_cdr(bytes encoded_dialog) except -1
 cdef int _add_stored_json_to_cdr(bytes prefix, bytes stored) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)

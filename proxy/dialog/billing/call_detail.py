@@ -292,7 +292,10 @@ def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
     separator = find_byte(numbers, 0, len(numbers), 0)
     if separator >= 0:
         _add_json_string_to_cdr(b',"dialled":', numbers[:separator])
-        _add_json_string_to_cdr(b',"caller_id":', numbers[separator + 1 :])
+        end = find_byte(numbers, separator + 1, len(numbers), 0)
+        _add_json_string_to_cdr(b',"caller_id":', numbers[separator + 1 : end if end >= 0 else len(numbers)])
+        if end >= 0:
+            _cdr_buffer.add(b',"withheld":true')
     user = read_optional_field_value(encoded_dialog, CALLED_USER_FIELD)
     return _add_json_string_to_cdr(b',"called_user":', user) if user else 0
 

@@ -73,8 +73,9 @@ class CallDetailRecord(TypedDict):
     Like `caller_id`, it is present if the call was answered or sent to a gateway, and [if it is
     known](#numbers-for-an-invoice)."""
     caller_id: NotRequired[str]
-    """The caller's number as it was sent on: that in P-Asserted-Identity, else that in From. A withheld one is
-    included."""
+    """The caller's number as it was sent on: that in P-Asserted-Identity, else that in From."""
+    withheld: NotRequired[bool]
+    """True if the caller withheld `caller_id`. Show it to nobody but the caller's own account."""
     called_user: NotRequired[str]
     """The user whose phone or PBX answered, as `user@domain`."""
     cause: NotRequired[str]

@@ -125,6 +125,12 @@ def find_user_of_party(domains: Domains, party: Party) -> bytes:
     return party.account or (_aor_in(domains, party.uri) if is_named_by_to else b"")
 
 
+def find_owner_of_party(worker: WorkerContext, party: Party) -> bytes:
+    """Return what `find_user_of_party` does, but for a ringing callee the user whose binding is being called."""
+    observer = worker.features.dialog_observer
+    return b"" if observer is None else observer.find_user_of(party)
+
+
 async def may_act_as(request: ProxyRequest, user: User, aor: bytes) -> bool:
     """Return True if `aor` is that of an authenticated user, or one under which that user may register."""
     auth: Authentication = request.worker.features[Authentication]

@@ -7,18 +7,17 @@ from __future__ import annotations
 
 from typing import Final
 
+from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.billing.rejection_sources import REJECTED_FORBIDDEN_TARGET
 from proxy.dialog.view import Party
 from proxy.features.access.branch_check import Command, list_actors
-from proxy.features.access.parties import initial_host_of
+from proxy.features.access.parties import find_owner_of_party, initial_host_of
 from proxy.features.access.permissions import Action, Actor, is_permitted
-from proxy.features.dialog_tracking.in_dialog.target_refresh import find_user_of
 from proxy.features.toll_fraud.protected import normalize_host_of_address
 from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.features.topology_hiding.dialog_references import find_referenced_party
 from proxy.limits.counters import REQUESTS_TO_FORBIDDEN_TARGETS
-from proxy.registrar.domains import Domains
 
 _STATUS_FORBIDDEN: Final = 403
 
@@ -33,14 +32,14 @@ def check_referenced_calls(request: ProxyRequest) -> None:
     is_operators_or_gateways = request.is_transfer_invite and request.forwarded_by is None
     if is_operators_or_gateways or request.final_status or worker.dialog_tracker is None:
         return
-    actors, domains = list_actors(request), worker.registrar.rules.domains
+    actors = list_actors(request)
     for value in (*request.message.named(b"Replaces"), *request.message.named(b"Join")):
         party = find_referenced_party(worker, value) or find_referenced_party(worker, _with_lower_case_tags(value))
         parties = [] if party is None else [each for each in (party, party.other) if each.is_in_call]
         if not all(_may_replace(request, actor, parties) for actor in actors):
             _reject(request)
             return
-        exempt = frozenset(_list_names(domains, party) if party is not None and party.is_in_call else ())
+        exempt = frozenset(_list_names(worker, party) if party is not None and party.is_in_call else ())
         forwarding.command = [*(forwarding.command or ()), Command(Action.REPLACE, actors, exempt)]
 
 
@@ -49,9 +48,9 @@ def _with_lower_case_tags(value: bytes) -> bytes:
     return call_id + semicolon + parameters.lower()
 
 
-def _list_names(domains: Domains, party: Party) -> list[bytes]:
+def _list_names(worker: WorkerContext, party: Party) -> list[bytes]:
     """Return a party's user, and the address at which its call runs."""
-    return [find_user_of(domains, party), party.address.partition(b";")[0]]
+    return [find_owner_of_party(worker, party), party.address.partition(b";")[0]]
 
 
 def _reject(request: ProxyRequest) -> None:
@@ -70,7 +69,7 @@ def _may_replace(request: ProxyRequest, actor: Actor, parties: list[Party]) -> b
     domains = request.worker.registrar.rules.domains
     host, owners = normalize_host_of_address(request.source), []
     for party in parties:
-        if owner := find_user_of(domains, party):
+        if owner := find_owner_of_party(request.worker, party):
             owners.append(owner)
         elif not actor.aor and initial_host_of(party) == host:
             return True

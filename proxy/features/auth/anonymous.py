@@ -53,10 +53,10 @@ def _find_registered_domain(request: ServerRequest) -> bytes:
             for domain in served
             if b":" not in domain
             for phone in worker.registrar.lookup_targets(parse_uri(user + b"@" + domain), "", worker.wall)
-            if _parse_first_hop(phone).host == request.source.host
+            if parse_first_hop(phone).host == request.source.host
         ]
         # Customers behind one NAT or one edge proxy may have the same extension.
-        by_port = [phone for phone in phones if _parse_first_hop(phone).hostport == request.source.hostport]
+        by_port = [phone for phone in phones if parse_first_hop(phone).hostport == request.source.hostport]
     except BadMessage:
         return b""
     by_contact = [phone for phone in by_port or phones if contact_hostport(phone.uri) == contact_hostport(contact)]
@@ -64,7 +64,8 @@ def _find_registered_domain(request: ServerRequest) -> bytes:
     return found.pop() if len(found) == 1 else b""
 
 
-def _parse_first_hop(phone: Target) -> Uri:
+def parse_first_hop(phone: Target) -> Uri:
+    """Return the address to which requests for a registered phone are sent."""
     if phone.path:
         return parse_uri(parse_routes([phone.path])[0].uri)
     return parse_uri(b"sip:" + phone.received if phone.received else phone.uri)

@@ -10,7 +10,13 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.features.auth.authentication import Authentication, authorize
 from proxy.features.auth.known_transferor import find_known_transferor
-from proxy.features.auth.source_address import authorize_by_address, find_address_owner, is_from_other_user
+from proxy.features.auth.source_address import (
+    authorize_by_address,
+    find_address_owner,
+    is_from_other_user,
+    remove_tech_prefix,
+    remove_tech_prefix_from_target,
+)
 from proxy.features.auth.subscriber import is_suspended
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
 from proxy.features.auth.trunk_accounts import TrunkAccounts
@@ -53,6 +59,7 @@ async def authenticate(
     if auth is None:
         raise RuntimeError("authorize() needs [auth] enabled = true")
     if request.forwarded_by is not None:
+        remove_tech_prefix_from_target(request, request.forwarded_by)
         return await _unless_suspended(request, auth, request.forwarded_by)
     # An ACK repeats its INVITE's credentials (RFC 3261 §22.1), which would count as wrong.
     if request.method == "ACK":
@@ -63,8 +70,10 @@ async def authenticate(
         return await _unless_suspended(request, auth, known)
     as_registrar = request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
     owner = None if password is not None else find_address_owner(request)
-    if owner is not None and not request.ensure_transaction():
-        return None
+    if owner is not None:
+        if not request.ensure_transaction():
+            return None
+        remove_tech_prefix(request, owner.prefix)
     if owner is not None and not await is_from_other_user(request, auth, owner.aor):
         user = await authorize_by_address(request, auth, owner, must_own_uri)
     else:

@@ -79,6 +79,11 @@ def has_ha1(record: bytes, hash_index: int) -> bool:
     return (len(record) == _RECORD_BYTES or is_suspended(record)) and (record[0] >> hash_index) & 1 == 1
 
 
+def has_password(record: bytes) -> bool:
+    """Return True if a subscriber record has an HA1 for any hash function."""
+    return len(record) >= _RECORD_BYTES and record[0] & ~_PBX_BIT != 0
+
+
 def get_ha1(record: bytes, hash_index: int) -> bytes:
     """Return one HA1, in hex, from a cached subscriber record.
 

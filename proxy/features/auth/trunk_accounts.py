@@ -10,7 +10,6 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.features.auth.trunk_records import TrunkRecords, TrunkSummary
-from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.registrar.lookup import Target, is_sips, link_spare_contact, target_for_fixed_contact
 from proxy.sip.uri import escape_user, parse_uri, uri_with
 
@@ -42,12 +41,15 @@ class TrunkAccounts(Feature):
         self.summary, features = self._records.read_summary(), self._worker.features
         if self.summary.is_empty == (TrunkAccounts in features):
             features[TrunkAccounts] = None if self.summary.is_empty else self
-        features[GatewayAndTrustedAddresses].trunk_accounts = self if self.summary.masks else None
 
     def list_address_owners(self, host: bytes) -> list[AddressOwner]:
         """Return the users who have an IP address among their source addresses."""
         owners = self._records.list_address_owners(host, self.summary)
         return [AddressOwner(self._qualify(aor.encode()), prefix.encode()) for prefix, aor in owners]
+
+    def list_tech_prefixes(self, aor: bytes) -> list[bytes]:
+        """Return the tech prefixes of a user's source addresses."""
+        return [each.rpartition("@")[0].encode() for each in self._records.get_addresses(aor) if "@" in each]
 
     def has_address(self, aor: bytes, host: bytes) -> bool:
         """Return True if an IP address is one of a user's source addresses, with any tech prefix."""

@@ -11,13 +11,14 @@ Only the storage process writes it (workers/storage/trunk_loader.py). Each paylo
 from __future__ import annotations
 
 import re
-import socket
 from typing import Any, Final, NamedTuple
 
 import orjson
 
+from proxy.features.auth.address_groups import IPV4_MAPPED_PREFIX
 from proxy.features.auth.trunk_values import SourceAddress
 from proxy.shm.directory_table import DirectoryTable
+from proxy.sip.address import parse_address
 
 USER_KEY_PREFIX: Final = b"u"
 NETWORK_KEY_PREFIX: Final = b"n"
@@ -69,6 +70,11 @@ class TrunkRecords:
         """Return the key of a user's record. Without `use_domain`, all domains share their users."""
         return USER_KEY_PREFIX + (aor if self.use_domain else aor.rpartition(b"@")[0])
 
+    def get_addresses(self, aor: bytes) -> list[str]:
+        """Return a user's source addresses as they are written."""
+        record = self.read(self.build_user_key(aor))
+        return record[0] if record else []
+
     def get_contacts(self, aor: bytes) -> list[str]:
         """Return a user's fixed contacts, the main one first."""
         record = self.read(self.build_user_key(aor))
@@ -76,10 +82,13 @@ class TrunkRecords:
 
     def list_address_owners(self, host: bytes, summary: TrunkSummary) -> list[tuple[str, str]]:
         """Return a tech prefix and an AoR for each source address that contains an IP address."""
-        try:
-            packed = socket.inet_pton(socket.AF_INET6 if b":" in host else socket.AF_INET, host.strip(b"[]").decode())
-        except (OSError, ValueError):
+        if not summary.masks:
             return []
+        try:
+            address = parse_address(host, 0)
+        except ValueError:
+            return []
+        packed = address.sockaddr[8:24].removeprefix(IPV4_MAPPED_PREFIX) if address.is_v6 else address.sockaddr[4:8]
         number, bits = int.from_bytes(packed, "big"), 8 * len(packed)
         keys = (_build_key(bits, mask, number) for length, mask in summary.masks if length == bits)
         return [(prefix, aor) for key in keys for prefix, aor in self.read(key) or ()]

@@ -22,6 +22,7 @@ from proxy.dialog.timers.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FL
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, remote_target_and_route_set, validate_in_dialog_request
+from proxy.dialog.view import Party
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_setup.creation import DialogCreator
 from proxy.features.dialog_tracking.call_setup.fork_tracker import ForkTracker, put_exchanged_sdp
@@ -58,7 +59,7 @@ from proxy.features.dialog_tracking.in_dialog.gateway_legs import (
 )
 from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from proxy.features.dialog_tracking.in_dialog.overtaken_requests import OvertakenRequests
-from proxy.features.dialog_tracking.in_dialog.target_refresh import check_sender
+from proxy.features.dialog_tracking.in_dialog.target_refresh import check_sender, find_user_of
 from proxy.features.home_nodes.operations import belongs_to_replica
 from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
 from proxy.registrar.lookup import Target
@@ -122,6 +123,10 @@ class CallTracker(DialogObserver):
     def create_dialog(self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
         return self._creator.create(forwarding_state, flags, lifetime_s, sharing_tag, self.forks.stores_sdp)
+
+    def find_user_of(self, party: Party) -> bytes:
+        """Return the user who authenticated as a call's caller, or whose binding was called; empty if there is none."""
+        return find_user_of(self.worker.registrar.rules.domains, party)
 
     def find_dialog(self, forwarding_state: ForwardingState) -> Dialog | None:
         """Return the dialog that a request belongs to, or None if there is none. If the request

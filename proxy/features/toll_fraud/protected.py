@@ -15,6 +15,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import FeatureRegistry
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.registrar.domains import normalize_domain
 from proxy.sip.address import Address, parse_address
@@ -36,7 +37,7 @@ class GatewayAndTrustedAddresses:
         self.address_groups = address_groups
         self.set_gateways(None)
         self.cluster_hosts: frozenset[bytes] = frozenset()
-        self.trunk_accounts: Any = None  # `TrunkAccounts` while any user has a source address
+        self.trunk_accounts: Any = None  # `TrunkAccounts`, while it is installed
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
         """Forget the known gateways when the worker's features are set up again, as on a configuration reload.
@@ -44,6 +45,7 @@ class GatewayAndTrustedAddresses:
         If gateways are still configured, `Gateways.attach_hooks` sets them afterwards.
         """
         self.set_gateways(None)
+        self.trunk_accounts = features.get(TrunkAccounts)
 
     def set_gateways(self, gateways: Any) -> None:
         """Set the gateways whose addresses toll fraud protection guards. `gateways` is the worker's

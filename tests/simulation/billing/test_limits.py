@@ -70,11 +70,11 @@ def test_call_of_a_vanished_trunk_is_billed_until_its_last_ping_response(call) -
     assert (round(cdr["duration"]), cdr["inferred"], cdr["unconfirmed"]) == (60, ["end"], True)
 
 
-def test_lost_call_without_ack_is_billed_until_its_last_2xx(tmp_path: Path) -> None:
+def test_lost_call_without_ack_is_found_by_a_ping_of_its_callee(tmp_path: Path) -> None:
     simulation = Simulation(Scenario.from_seed(12435), tmp_path)
     simulation.run()
-    (cdr,) = (cdr for cdr in simulation.node.cdrs if cdr["reason"] == "Setup Timeout")
-    assert (cdr["duration"], cdr["inferred"]) == (31.5, ["end"])
+    (cdr,) = (cdr for cdr in simulation.node.cdrs if cdr["reason"] == "Ping Timeout")
+    assert (cdr["duration"], cdr["inferred"], cdr["cause"]) == (27.5, ["end"], "no_ack")
 
 
 def test_one_account_cannot_fill_the_dialog_table(call) -> None:

@@ -37,6 +37,7 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
     "seeds",
     [
         f"0-{sized(2, full=19)}",
+        "361324 --faults=links",
         f"20-{sized(27, full=99)} --short",
         f"0-{sized(2, full=49)} --short --faults=pause,restart",
         f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",

@@ -141,7 +141,7 @@ class Site:
     """A simulated provider with four users, a carrier, a PBX, an edge proxy and an outsider."""
 
     def __init__(self, directory: Path, policy: str = "", tracked: bool = True, settings: str = "") -> None:
-        (directory / "sipherd.toml").write_text(settings)
+        (directory / "sipherd.toml").write_text(settings + "\n[tables.spent]\n" * ("tables.spent" not in settings))
         (directory / "policy.py").write_text(policy or tutorial_policy())
         members = {"carriers": CARRIER, "mobile": CARRIER, "voicemail": VOICEMAIL}
         members |= {"pbx": PBX, "edge": EDGE, "named": "sip.carrier.example"}

@@ -167,6 +167,8 @@ class AccessCommands(CommandGroup):
             return
         if not request_directory_refresh(context, [(user, realm)] if user else None):
             raise CommandError(_UNAVAILABLE_ERROR_CODE, "The storage process's inbox is full: try again")
+        if records is None and trunks is not None and trunks.read_summary().is_empty:
+            return  # nothing is outdated, and the workers find a first trunk within a second
 
         def is_read() -> bool | None:
             states = [records.read_state()] if records else []

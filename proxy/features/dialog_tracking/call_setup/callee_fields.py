@@ -58,10 +58,13 @@ def set_callee_cdr_fields(
         dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones([phone]))
 
 
-def set_invoice_numbers(dialog: Dialog, forwarding_state: ForwardingState, is_current: bool) -> None:
+def set_invoice_numbers(dialog: Dialog, forwarding_state: ForwardingState, target: Target, is_current: bool) -> None:
     """Set the numbers of the branch that has answered. If the request may have changed since, they are unknown."""
+    stored, tried = dialog.get_optional_field(INVOICE_NUMBERS_FIELD), forwarding_state.gateways_tried
+    if stored and is_current and tried is not None and len(tried) == 1 and tried[0][0] is target:
+        return  # they were stored when the branch was sent
     numbers = encode_invoice_numbers(forwarding_state) if is_current else EMPTY_BYTES
-    if numbers != dialog.get_optional_field(INVOICE_NUMBERS_FIELD):
+    if numbers != stored:
         dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, numbers)
 
 

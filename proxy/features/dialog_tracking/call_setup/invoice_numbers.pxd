@@ -1,12 +1,18 @@
 cimport cython
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.header_changes cimport HeaderChanges
+from proxy.core.privacy cimport asks_for_identity_privacy
+from proxy.sip.bytes_builder cimport BytesBuilder
+from proxy.sip.grammar cimport contains_text, find_byte
 from proxy.sip.message cimport Message
 
 cdef int FROM, P_ASSERTED_IDENTITY
 cdef Py_ssize_t MAX_CDR_FIELD_BYTES
+cdef BytesBuilder _buffer
 
-@cython.locals(changes=HeaderChanges, message=Message, caller=bytes, asserted=list)
+@cython.locals(changes=HeaderChanges, message=Message, sender=bytes, asserted=bytes)
 cpdef bytes encode_invoice_numbers(ForwardingState forwarding)
-@cython.locals(start=Py_ssize_t, colon=Py_ssize_t, end=Py_ssize_t, is_only_host=bint)
-cdef bytes _user_part(bytes address)
+@cython.locals(line=bytes, values=list)
+cdef bytes _find_asserted_identity(HeaderChanges changes)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, colon=Py_ssize_t, end=Py_ssize_t)
+cdef int _add_user_part(bytes address) except -1

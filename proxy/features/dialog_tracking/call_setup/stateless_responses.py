@@ -128,7 +128,7 @@ def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: 
         dialog, call_tracker.worker.features[GatewayAndTrustedAddresses], forwarding, branch.target, source, flags
     )
     if branch.target.aor:  # what is stored is that of an earlier attempt at a gateway
-        set_invoice_numbers(dialog, forwarding, False)
+        set_invoice_numbers(dialog, forwarding, branch.target, False)
     return flags if branch.target.aor else flags | LEG_FLAG_CALLEE_IS_EXTERNAL
 
 

@@ -134,8 +134,19 @@ def test_pbx_forwards_a_call_under_the_callers_number(site, caller):
     assert (presented(site.carrier), site.billed(MOBILE)) == ((number, number), [ACME])
 
 
-def test_pbx_cannot_present_another_customers_number(site):
-    assert site.dial_out(caller=ALICE).status == 407
+@pytest.mark.parametrize(
+    ("number", "caller", "status"),
+    [
+        (LANDLINE, ALICE, 200),
+        ("112", f"sip:{ALICE}@example.com", 200),
+        (LANDLINE, f"sip:{ALICE}@example.com", 407),
+        (LANDLINE, "sip:+49305559000@example.com", 200),
+    ],
+)
+def test_another_customers_number_is_replaced_unless_its_phone_could_be_there(site, number, caller, status):
+    site.kit.add_trunk("+49305559000@example.com")
+    assert site.dial_out(number, caller).status == status
+    assert status == 407 or presented(site.carrier) == (MAIN, MAIN)
 
 
 def test_suspension_stops_all_but_emergency_calls_and_hides_the_contacts(site):
@@ -182,7 +193,7 @@ def test_longest_tech_prefix_selects_the_user_and_is_removed(site, hosted, prefi
     call = site.dial_out(prefix + LANDLINE, "100", pbx=hosted)
     (invite,) = site.carrier.requests("INVITE")
     assert (site.billed(LANDLINE), invite.to_uri.decode().partition("@")[0]) == ([payer], f"sip:{LANDLINE}")
-    assert call.refer(f"sip:{MOBILE}@{SERVER}") == 202
+    assert call.refer(f"sip:{prefix}{MOBILE}@{SERVER}") == 202
     site.wait(2)
     assert site.billed(MOBILE) == [payer]
 
@@ -257,10 +268,12 @@ def test_cdr_has_the_numbers_for_an_invoice(site):
     site.dial_out("0" + LANDLINE[3:], ANONYMOUS, f"P-Preferred-Identity: <sip:{DESK}@{PBX}>")
     site.carrier.status = 486
     site.dial_out(MOBILE, "100")
-    assert sorted((cdr["dialled"], cdr["caller_id"], cdr.get("called_user")) for cdr in site.cdrs()) == [
-        (MOBILE, MAIN, None),
-        (DESK + "9", "+4940111111", ACME),
-        (LANDLINE, DESK, None),
+    assert sorted(
+        (cdr["dialled"], cdr["caller_id"], cdr.get("called_user"), "withheld" in cdr) for cdr in site.cdrs()
+    ) == [
+        (MOBILE, MAIN, None, False),
+        (DESK + "9", "+4940111111", ACME, False),
+        (LANDLINE, DESK, None, True),
     ]
 
 
@@ -295,6 +308,33 @@ def test_pbx_and_carrier_each_get_their_own_number_format(example, name, start):
     for claimed, shown in ((desk, DESK), (caller, "+4940111111"), (start + "89111111", MAIN)):
         assert example.dial_out(start + LANDLINE[3:], claimed).status == 200
         assert (example.carrier.numbers()[-1], presented(example.carrier)) == (LANDLINE, (shown, shown))
+
+
+@pytest.mark.parametrize("name", ["plus", "digits", "national"])
+def test_short_codes_and_local_numbers_never_go_abroad(example, name):
+    example.kit.users.settings[ACME] = {"number_format": name}
+    assert [example.dial_out(number).status for number in ("115", "116117", "3312345")] == [200, 200, 404]
+    assert example.carrier.numbers() == ["115", "116117"]
+
+
+def test_national_number_in_an_identity_header_is_presented(example):
+    assert example.dial_out("112", MAIN, f"P-Preferred-Identity: <sip:0{DESK[3:]}@{PBX}>").status == 200
+    assert presented(example.carrier) == (DESK, DESK)
+
+
+@pytest.mark.parametrize("name", ["plus", "national"])
+def test_pbx_gets_a_carriers_diversion_but_no_withheld_number(example, name):
+    example.kit.users.settings[ACME] = {"number_format": name}
+    for headers in ([], ["Privacy: id"]):
+        example.dial_in(DESK, "Diversion: <sip:+4989777777@carrier.example>", *headers)
+    first, second = example.acme.requests("INVITE")
+    assert (bool(values(first, "Diversion")), b"40111111" in second.data) == (True, False)
+
+
+@pytest.mark.parametrize("status", [403, 404])
+def test_wrong_extension_does_not_ring_the_outage_number(site, status):
+    site.kit.users.settings[ACME], site.acme.status = {OUTAGE_SETTING[site.name]: MOBILE}, status
+    assert (site.dial_in().status, site.billed(MOBILE)) == (status, [])
 
 
 def test_ported_number_goes_to_a_carrier(example):

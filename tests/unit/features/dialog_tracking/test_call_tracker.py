@@ -76,7 +76,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
-    assert not record.callees[0].flags & LEG_FLAG_CALLEE_IS_EXTERNAL, "the call went to its original Request-URI"
+    assert record.callees[0].flags & LEG_FLAG_CALLEE_IS_EXTERNAL, "no user's binding was called"
 
 
 def test_dialog_may_be_created_on_second_relay(tmp_path: Path) -> None:

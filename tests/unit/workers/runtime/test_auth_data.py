@@ -62,6 +62,7 @@ def config(tmp_path: Path) -> Config:
 @pytest.fixture
 def tables(context: ChildProcessContext) -> AccessControlTables:
     assert context.tables.access_control_tables is not None
+    context.eventfds_of_change_readers = [context.wakeup_fd] * 4  # `auth_drop` wakes the storage process
     return context.tables.access_control_tables
 
 

@@ -825,6 +825,7 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
             query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"]).status,
         }
 
+    storage.process.database_set.databases[0].close()  # SQLite would go on using the renamed file
     path = file.rename(file.with_suffix(".kept"))
     file.mkdir()
     assert statuses() == {QueryStatus.UNAVAILABLE}
