@@ -220,10 +220,15 @@ class CallParkingUas:
         elif method == "INVITE":
             return self.build_200(wrap_sdp_in_synthetic_request(callee, method, cseq, body), body, dialog, 0)
         elif method == "BYE" and dialog.is_live:
-            if MediaAnchor in self.worker.features:
-                stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
+            self.stop_music(dialog)
             release_parking_slot(dialog)
         return None
+
+    def stop_music(self, dialog: Dialog) -> None:
+        """Stop the music that the media relay plays in a call to a parking slot. Do nothing for any other call."""
+        parking_state = dialog.parking
+        if MediaAnchor in self.worker.features and parking_state is not None and parking_state.slot:
+            stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
 
     def continue_after_local_answer(self, dialog: Dialog) -> None:
         """Start music on hold for a parked caller, or continue the retrieval of a parked call.

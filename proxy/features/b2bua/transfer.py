@@ -324,6 +324,7 @@ class Transfer(TransferorDialog):
         if bridge is None or bridge.bridged_call_reference is None:
             if transfer_state.has_transferor_left:
                 dialog.update_or_retry(mark_leg_ended, transfer_state.callee_tag, self.worker.wall_ms)
+            self.bridged_calls.uas_for_call_parking.stop_music(dialog)  # its session outlives the call by seconds
             self.close(bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
         parking_state = dialog.parking

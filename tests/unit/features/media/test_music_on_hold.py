@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from proxy.features.b2bua.parking import find_parked_call, start_parking_recall
 from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import on_play_response, start_music, stop_music
@@ -70,6 +73,40 @@ def test_caller_parked_by_transfer_hears_music(tmp_path, answer):
     proxy.wait(0)
     call.reply(call.alice, 200, "INVITE", answer), proxy.wait(0)
     assert [command for command in call.relay.pop_commands() if " media " in command][-1].startswith("play ")
+
+
+@pytest.mark.parametrize("ending", ["retrieval", "recall", "none"])
+def test_music_of_call_parked_by_transfer_stops_in_the_session_that_plays_it(tmp_path, ending):
+    async def policy(request) -> None:
+        if request.method == "INVITE" and not request.in_dialog:
+            anchor_request_media(request)
+        await parking_slots(request)
+
+    call = Call(proxy := MediaProxy(tmp_path, with_registrar(policy)))
+    proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"
+    desk = proxy.phone("desk", 3)
+    call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
+    proxy.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
+    proxy.wait(0)
+    call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(3)
+    bridges = proxy.world.bridged_calls
+    if ending == "retrieval":
+        proxy.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp(6000)))
+        proxy.send(desk, desk.ack(desk.final_response("")))
+    elif ending == "recall":
+        parked = find_parked_call(bridges, b"701@example.com")
+        assert start_parking_recall(bridges, parked, replace(parked.parking, recall_uri=b"sip:desk@example.com"))
+        proxy.deliver(proxy.world.collect_sent_messages())
+    for phone, port in ((desk, 6000), (call.alice, 4000)) if ending != "none" else ():
+        proxy.wait(0)
+        call.reply(phone, 200, "INVITE", sdp(port))
+    proxy.wait(0.2)
+    played, stopped = (
+        {(each[b"call-id"], each[b"from-tag"]) for each in proxy.relay.commands if each[b"command"] == name}
+        for name in (b"play media", b"stop media")
+    )
+    assert len(played) == 1
+    assert stopped == (set() if ending == "none" else played)
 
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
