@@ -18,6 +18,7 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relay_location import is_loopback_relay
 from proxy.features.media.relays import MediaRelayClient
+from proxy.features.media_moves.former_sessions import FormerSessionCleanup
 from proxy.features.media_moves.mover import MediaMover, MoveSettings
 from proxy.features.uac.leg import Legs
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
@@ -125,6 +126,7 @@ class MediaRelayListUpdater:
         self._worker, self._sockets = worker, sockets
         self._named_relays: dict[str, Endpoint] = {}
         self._relay_sets: MediaRelaySets = {}
+        self._cleanups: dict[str, FormerSessionCleanup] = {}  # by loopback relay
         # (set, relay) pairs disabled in that set but enabled in another
         self._partly_disabled_set_relay_pairs: set[tuple[int, str]] | None = None
         self._relay_enabled_states = GatewayStateStore(
@@ -196,10 +198,24 @@ class MediaRelayListUpdater:
         self._relay_client.tick()
 
     def ping_relays(self) -> None:
-        """Ping all relays if this is the first worker, so that a node without calls knows their health too."""
+        """Ping all relays if this is the first worker, so that a node without calls knows their health too.
+
+        That worker also deletes the sessions that a peer's calls have left.
+        """
         if self._process_context.tables.worker_table.serving_slots()[:1] == [self._process_context.index]:
             for relay_name in self._relay_client.relays_by_name:
                 self._relay_client.liveness.ping(relay_name)
+            self._delete_former_sessions()
+
+    def _delete_former_sessions(self) -> None:
+        """Clean up the relays that a peer cannot reach."""
+        tracker = self._worker.dialog_tracker
+        if tracker is None or tracker.store.cluster is None or not tracker.store.rules.replicated:
+            return
+        for name in filter(is_loopback_relay, self._relay_client.relays_by_name):
+            if name not in self._cleanups:
+                self._cleanups[name] = FormerSessionCleanup(self._relay_client, tracker, name)
+            self._cleanups[name].tick(tracker.store.cluster.sharing_tag_change_count())
 
 
 def _enable_moves(process_context: ChildProcessContext, worker: WorkerContext, media: MediaAnchor) -> None:

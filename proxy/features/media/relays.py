@@ -36,7 +36,7 @@ MAX_SESSION_DELETES_PER_TICK: Final = 200
 # statistics, would overflow the socket, and responses to offers would be lost with them.
 MAX_SESSION_DELETES_IN_FLIGHT: Final = 32
 # Any other key of a response is skipped. Every call ends with a `delete`, whose response is large.
-_RESULT_KEYS: Final = (b"sdp", b"result", b"error-reason", b"recordings")
+_RESULT_KEYS: Final = (b"sdp", b"result", b"error-reason", b"recordings", b"calls")
 _QUALITY_KEYS: Final = (  # for quality.py and one_way_audio.py
     *(b"created", b"last signal", b"tag", b"medias", b"type", b"flags", b"streams", b"stats", b"packets"),
     *(b"last packet", b"advertised endpoint", b"address", b"ingress SSRCs", b"average MOS", b"packet loss", b"jitter"),
