@@ -67,6 +67,7 @@ class Node:
     action: Step | None = None  # "reload" or "restart"; None if its server has these files already
     may_have_installed: bool = False
     may_have_loaded: bool = False
+    may_be_stopped: bool = False  # its last restart has failed
 
     @property
     def changed_files(self) -> list[str]:
@@ -279,7 +280,10 @@ class ApplyRun:
     def _find_mover(self) -> ServiceMover | None:
         """Return what moves the virtual IP; None if there is none. Raise SipherdError if this node's server is down."""
         if not self._own.state.is_running:
-            raise SipherdError("a restart of the active node needs a switchover: start this node's server first")
+            raise SipherdError(
+                "a restart of the active node needs a switchover: start this node's server first, "
+                "with `systemctl start sipherd`"
+            )
         mover = self._mover()
         return mover if mover.has_virtual_ip else None
 
@@ -307,15 +311,28 @@ class ApplyRun:
         changed = list_changed(self._find_running_files(node) or node.change.before, node.change.after)
         names = [name for name in changed if name != self._options.config.name and not name.endswith(".py")]
         try:
-            self._step(node, node.action, names=names)
+            self._load(node, node.action, names=names)
         except StepFailed as error:
             node.may_have_loaded = not error.response.is_rejected
             raise
 
+    def _load(self, node: Node, action: Step, **fields: Any) -> None:
+        """Reload or restart a node's server."""
+        node.may_be_stopped = action == "restart"
+        self._step(node, action, **fields)
+        node.may_be_stopped = False
+
     def _vacate(self, node: Node) -> None:
         """Move the service off a node that is about to restart."""
+        if node.may_be_stopped:  # it has left the service before, and the switchover may need its server
+            return
         if not any(each.state.is_active for each in self._nodes) or not self._own.state.is_running:
             return
+        if stopped := next((each for each in self._nodes if each.may_be_stopped), None):
+            raise SipherdError(
+                f"node {node.number} still runs the new settings, but has its former files: "
+                f"it is not restarted while node {stopped.number} is stopped"
+            )
         if (mover := self._find_mover()) and (moved := mover.vacate(node.number, _REJOIN_TIMEOUT_S)):
             self._say(moved)
 
@@ -365,6 +382,8 @@ class ApplyRun:
                 line = f"{str(error).removesuffix('.')}."
                 lines.append(f"Restoring node {node.number} has failed for the same reason." if line == cause else line)
                 is_restored = False
+        if stopped := [node for node in self._nodes if node.may_be_stopped]:
+            return "\n".join([*lines, *map(_describe_stopped_node, stopped), "Then run the command again"])
         if not is_restored:
             lines.append("Not every node is restored")
         elif lines:
@@ -393,10 +412,10 @@ class ApplyRun:
         if action == "restart":
             self._vacate(node)
         if previous is None or previous == node.change.before:
-            self._step(node, action)
+            self._load(node, action)
             return f"Node {node.number} runs the files that it had before."
         lent = Change(before=node.change.before, after=previous, log=[])
-        self._step(node, action, change=lent, contents=self._fetch_for(node, [previous]))
+        self._load(node, action, change=lent, contents=self._fetch_for(node, [previous]))
         edited = ", ".join(list_changed(previous, node.change.before))
         return f"Node {node.number} runs the previous version, without its edit of {edited}."
 
@@ -453,6 +472,13 @@ def _load_own_config(options: ApplyOptions) -> Config:
 def _read_sharing_rules(config: Config) -> SharingRules:
     key_name = name_file(config, config.cluster.key_file) if config.cluster.key_file else ""
     return SharingRules(read_ignore_patterns(config.path.parent), key_name, list_certificate_files(config))
+
+
+def _describe_stopped_node(node: Node) -> str:
+    return (
+        f"The server of node {node.number} is probably stopped, and cannot take over. "
+        "Correct the cause, and run `systemctl start sipherd` there."
+    )
 
 
 def _describe_wrong_id(number: int, found: int) -> str:

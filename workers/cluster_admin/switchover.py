@@ -129,7 +129,8 @@ class ServiceMover:
             advice = f".\nTo go on at your own risk, add {options}"
             if {ProblemKind.UNREACHABLE, ProblemKind.MAINTENANCE}.intersection(kinds):
                 advice = ""  # that node would not take over anyway
-            raise SipherdError(f"no other node is ready to replace node {leaving}: {reasons}{advice}")
+            subject = "no other node is ready" if to_node is None else f"node {to_node} is not ready"
+            raise SipherdError(f"{subject} to replace node {leaving}: {reasons}{advice}")
 
     def switch_over(
         self, to_node: int | None = None, tag: str = "", timeout_s: float = _READINESS_TIMEOUT_S

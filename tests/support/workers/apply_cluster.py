@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import patch
 
+from proxy.errors import SipherdError
 from workers.cli.script_output import ChangeReport
 from workers.cluster_admin.agent import NodeAgent
 from workers.cluster_admin.apply import ApplyRun, Node, apply_to_cluster
@@ -41,6 +42,7 @@ class SimulatedNode:
         self.is_running = True
         self.is_down = False
         self.rejects_reloads = False
+        self.can_start = lambda: True
         self.load_count = 0
         self.directory.mkdir(parents=True)
         (directory / "var").mkdir()
@@ -92,6 +94,9 @@ class SimulatedNode:
 
     def restart(self) -> Response:
         assert not self.is_active(), "the active node is restarted"
+        self.is_running = self.can_start()
+        if not self.is_running:
+            return Response(errors=["the port is in use"])
         self.load_count += 1
         self.running = self.read_files()
         return Response(summary="restarted")
@@ -142,6 +147,12 @@ class SimulatedCluster:
         self.holder = self.holder % len(self.nodes) + 1
         return "switched"
 
+    def _connect(self, node: SimulatedNode) -> SimulatedCluster:
+        """Return the `ServiceMover`, which needs the server of the node that runs the command."""
+        if not node.is_running:
+            raise SipherdError("cannot connect to the server")
+        return self
+
     def apply(self, at: int = 1, **options) -> dict:
         """Run the command on a node, and return its JSON output."""
         own = self.nodes[at]
@@ -149,7 +160,7 @@ class SimulatedCluster:
         with ExitStack() as sessions:
             numbers = sorted(self.nodes, key=lambda number: number != at)
             nodes = [Node(each, sessions.enter_context(closing(_Session(self.nodes[each])))) for each in numbers]
-            run = ApplyRun(ApplyOptions(own.config, **options), nodes, lambda: self, self.report)
+            run = ApplyRun(ApplyOptions(own.config, **options), nodes, lambda: self._connect(own), self.report)
             run.run(SharingRules(read_ignore_patterns(own.directory), "cluster.key"))
         return self.report.fields
 

@@ -100,6 +100,37 @@ def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, hol
     assert position > 10 * size
 
 
+@each_layout
+@pytest.mark.parametrize("failing", [1, 2])
+def test_node_that_cannot_start_with_the_edit_runs_the_previous_version(tmp_path, holder, size, failing):
+    cluster = SimulatedCluster(tmp_path, holder, size)
+    old, new = cluster.nodes[1].read_files(), make_edit(cluster, True)
+    cluster.nodes[failing].can_start = lambda: cluster.nodes[failing].read_files() == old
+    with pytest.raises(SipherdError, match=r"(?s)the port is in use.*All nodes have their files as they were"):
+        cluster.apply(restart=True)
+    assert all(node.is_running and node.running == old for node in cluster.nodes.values())
+    assert cluster.nodes[1].read_files() == new
+    cluster.nodes[failing].can_start = lambda: True
+    cluster.apply(restart=True)
+    assert cluster.runs(new)
+
+
+@pytest.mark.parametrize("holder", [1, 2])
+@pytest.mark.parametrize("failing", [1, 2])
+def test_node_that_does_not_start_again_is_named_with_advice_that_works(tmp_path, holder, failing):
+    cluster = SimulatedCluster(tmp_path, holder)
+    new, node, peer = make_edit(cluster, True), cluster.nodes[failing], cluster.nodes[3 - failing]
+    node.can_start = lambda: False
+    with pytest.raises(SipherdError, match=f"node {failing} is probably stopped.*systemctl start sipherd") as raised:
+        cluster.apply(restart=True)
+    assert peer.is_active()
+    assert (f"node {peer.number} still runs the new settings" in str(raised.value)) == (holder == failing)
+    node.can_start = lambda: True
+    node.restart()
+    cluster.apply(restart=True)
+    assert cluster.runs(new)
+
+
 def test_run_without_a_change_leaves_the_workers_alone(cluster):
     change(cluster.nodes[1], 1)
     assert cluster.apply()["changed"]

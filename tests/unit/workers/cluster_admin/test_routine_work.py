@@ -132,3 +132,10 @@ def test_failed_restart_gives_the_servers_error(cluster, tmp_path, monkeypatch, 
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     errors = LocalServer(cluster.nodes[1].config).restart().errors
     assert errors == [f"`systemctl restart sipherd` has failed: {reason}"]
+
+
+def test_forced_return_to_the_latest_version_discards_an_edit(cluster):
+    files, version = cluster.nodes[1].read_files(), cluster.report.fields["version"]
+    cluster.nodes[1].edit("routing.py", "FIRST = 0", "FIRST = 1")
+    cluster.apply(to_version=version, force=True)
+    assert cluster.runs(files)

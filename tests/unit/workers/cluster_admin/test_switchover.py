@@ -99,7 +99,7 @@ def test_switchover_to_a_node_can_be_repeated(server):
 def test_switchover_among_three_nodes_names_the_successor_and_ignores_the_third(server):
     server.nodes = (1, 2, 3)
     server.problems = [("maintenance", 2, "it is on")]
-    with pytest.raises(SipherdError, match="it is on"):
+    with pytest.raises(SipherdError, match=r"^node 2 is not ready to replace node 1: it is on"):
         ServiceMover(Path()).switch_over(2)
     assert ServiceMover(Path()).switch_over(3).text == "Node 3 serves now, in place of node 1."
     assert server.commands == [("cluster_hand_over", "vip", 3)]
