@@ -13,7 +13,8 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.feature_state.recording import RecordingPhase, RecordingState, load_recording, put_recording
 from proxy.dialog.states import EndReason
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.relays import NgResponse
+from proxy.features.media.relay_location import is_on_peer_loopback
+from proxy.features.media.relays import NgResponse, is_unknown_session
 from proxy.features.recording import sdp
 from proxy.features.recording.accounts import Accounts
 from proxy.features.recording.audio_check import AudioCheck, Verdict
@@ -197,6 +198,8 @@ class RecordingStep:
         state = recorded.state
         has_moved = recorded.relay_session != (state.relay_name, state.relay_call_id)
         verdict = check.judge(responses, recorded.sending_ends, state.unsent_streams, has_moved)
+        if any(map(is_unknown_session, filter(None, responses))) and self._is_at_running_peer(recorded):
+            verdict = Verdict.UNKNOWN
         if verdict is Verdict.SENT and recorded.has_undecodable_codec:
             verdict = Verdict.NOT_SENT
             self._warn_once("media relay cannot convert the call's codec for the recorder", recorded.call)
@@ -210,6 +213,12 @@ class RecordingStep:
             self._worker.log.warning("media relay does not send to the recorder", call_id=recorded.call.call_id)
             self._must_replace_subscriptions = True
             self._on_change()
+
+    def _is_at_running_peer(self, recorded: RecordedCall) -> bool:
+        """Return True if the subscriptions may work on a peer's relay, so that this node's relay cannot deny them."""
+        liveness = self._worker.features[MediaAnchor].relay_client.liveness
+        relay_name = recorded.state.relay_name.decode("utf-8", "replace")
+        return is_on_peer_loopback(recorded.call, relay_name) and liveness.are_peers_running()
 
     def _end_call_if_lost(self, recorded: RecordedCall) -> None:
         """End a call that must be recorded, and has not been for too long."""
@@ -253,7 +262,7 @@ class RecordingStep:
             subscriptions.end_without_waiting()
         else:
             self._audio_check = None  # a pending query may find the subscriptions gone
-            if not await subscriptions.end():
+            if not await subscriptions.end(may_be_elsewhere=recorded.is_paused and self._is_at_running_peer(recorded)):
                 return False
         self._audio_check = None
         self._must_replace_subscriptions = self._were_replanned = False

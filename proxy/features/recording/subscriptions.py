@@ -130,12 +130,15 @@ class Subscriptions:
             return None
         return all(each.get(b"result") == b"ok" for each in responses)
 
-    async def end(self) -> bool:
+    async def end(self, may_be_elsewhere: bool) -> bool:
         """Stop the audio. Return False unless the relay has confirmed that.
 
+        With `may_be_elsewhere`, another relay may have the session, so "unknown call" is no confirmation.
         An `inactive` answer would not do, because rtpengine 10.5 keeps sending.
         """
         responses = await self.end_without_waiting()
+        if may_be_elsewhere and any(map(is_unknown_session, filter(None, responses))):
+            return False
         return all(each and (each.get(b"result") == b"ok" or _is_gone(each)) for each in responses)
 
     def end_without_waiting(self) -> AsyncOperation:

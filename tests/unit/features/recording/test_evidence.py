@@ -90,6 +90,38 @@ def test_silent_control_port_is_no_gap_once_the_counts_show_that_the_audio_has_f
     assert office.finish(calls[0])[0]["seconds_unrecorded"] == 0
 
 
+def switch_over_without_move(office, monkeypatch, is_peer_running=True):
+    """Leave the calls on the old node's relay, as with phones that do not reconnect. This node's relay denies them."""
+    ask_relay, denial = office._ask_relay, b" d6:result5:error12:error-reason15:Unknown call-ide"
+    monkeypatch.setattr("proxy.features.recording.step.is_on_peer_loopback", lambda *_: True)
+    monkeypatch.setattr(office, "_check_media", lambda _: None)
+    monkeypatch.setattr(office, "_ask_relay", lambda x: x.split()[0] + denial if b"call-id" in x else ask_relay(x))
+    office.media.relay_client.liveness.are_peers_running = lambda: is_peer_running
+
+
+@pytest.mark.parametrize("failed", [None, "peer", "recorder"])
+def test_required_call_continues_while_the_peers_relay_may_record_it(office, monkeypatch, failed):
+    office.record_options = {"required": True}
+    calls = office.connect()
+    office.wait(2)
+    switch_over_without_move(office, monkeypatch, failed != "peer")
+    if failed == "recorder":
+        office.recorders[0].lose_power()
+    office.wait(16)
+    assert [call.is_ended for call in calls] == [bool(failed)] * 2
+    if not failed:
+        assert office.read_status(calls[0])["state"] == "unconfirmed"
+        office.assert_recorded(*calls)
+
+
+@pytest.mark.parametrize("is_peer_running", [True, False])
+def test_pause_is_not_confirmed_while_the_peers_relay_may_send(office, monkeypatch, is_peer_running):
+    calls = office.connect()
+    office.wait(2)
+    switch_over_without_move(office, monkeypatch, is_peer_running)
+    assert office.set_paused(calls[0], True).is_confirmed() != is_peer_running
+
+
 def test_codec_that_the_relay_cannot_convert_is_a_gap(office, monkeypatch):
     office.expected_warnings.add("media relay cannot convert the call's codec for the recorder")
     monkeypatch.setitem(AUDIO_CODECS, "112", "BV16/8000")
