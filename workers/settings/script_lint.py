@@ -37,6 +37,7 @@ from workers.settings.script_caller_id import caller_id_warnings
 from workers.settings.script_destinations import unprotected_server_warnings
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
+from workers.settings.script_recording import find_recording_warnings, list_recording_arguments
 from workers.settings.script_types import describe_class_members
 from workers.settings.script_warnings import find_lint_warnings, is_starred_argument
 
@@ -448,7 +449,10 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
     if "record_to" in called_names and not (media_settings["rtpengine"] and "anchor_media" in called_names):
         missing = "anchor_media()" if media_settings["rtpengine"] else "[media] rtpengine and anchor_media()"
-        yield f"record_to() without {missing}: no call is recorded"
+        is_required = any(arguments.get("required") for arguments in list_recording_arguments(analysis.call_nodes))
+        result = "calls with required=True are rejected" if is_required else "no call is recorded"
+        yield f"record_to() without {missing}: {result}"
+    yield from find_recording_warnings(analysis.call_nodes, config)
 
 
 def _find_unknown_sharing_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:

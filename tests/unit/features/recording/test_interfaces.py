@@ -107,3 +107,22 @@ def test_check_warns_of_missing_anchoring(tmp_path):
     file, script = write_files(tmp_path, POLICY.replace("request.anchor_media()", "pass")), tmp_path / "routing.py"
     warnings = script_config_warnings(load_policy(script), script, load_config(file))
     assert "record_to() without anchor_media(): no call is recorded" in warnings
+
+
+@pytest.mark.parametrize(
+    ("arguments", "old", "new", "expected"),
+    [
+        ("required=True", "", "", ""),
+        ("max_gap=0", "", "", ""),
+        ("max_gap=2", "", "", "max_gap=2"),
+        ("required=True", "[media]", "[gateways.recorders]\nsilence = 20\n[media]", "max_gap=10"),
+        ("max_gap=0", "[dialog]", "[dialog]\ndelete_delay = 0", "delete_delay"),
+        ("required=True", 'rtpengine = ["127.0.0.1:2223"]', "", "are rejected"),
+    ],
+)
+def test_check_warns_of_settings_that_harm_recorded_calls(tmp_path, arguments, old, new, expected):
+    file = write_files(tmp_path, POLICY.replace('record_to("recorders",', f'record_to("recorders", {arguments},'))
+    file.write_text(file.read_text().replace(old, new))
+    script = tmp_path / "routing.py"
+    warnings = script_config_warnings(load_policy(script), script, load_config(file))
+    assert [expected in each for each in warnings if "record_to()" in each] == [True] * bool(expected)
