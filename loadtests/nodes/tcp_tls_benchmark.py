@@ -33,7 +33,7 @@ from loadtests.phones.tcp_tls_phones import (
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.shm.flows import FlowTable, FlowTables
-from proxy.shm.worker_table import WorkerTable
+from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from workers.runtime.mailbox import IpcMailbox
 from workers.settings.certificates import TlsContexts
@@ -107,8 +107,10 @@ class TcpTlsBenchmark(WorkerBenchmark):
             generate_certificate(directory)
             pair = TlsSettings(certificate=directory / "server.crt", key=directory / "server.key")
             certificates = TlsContexts(pair)
+        workers = WorkerTable.create()
+        workers.init_slot(0, 1, WorkerCommand.SERVE)
         tables = SimpleNamespace(
-            worker_table=WorkerTable.create(),
+            worker_table=workers,
             inboxes=[self.worker_event_loop.ipc_inbox],
             worker_by_call_id_shard=self.worker_event_loop.call_dispatcher.call_id_shard_table,
             process_table=SimpleNamespace(counters=lambda slot: counters),

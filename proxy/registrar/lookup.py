@@ -34,7 +34,7 @@ from proxy.registrar.record import (
     offset_of_binding_string,
     read_binding_text_field,
 )
-from proxy.shm.named_values import decode_pairs
+from proxy.shm.named_values import find_value_by_name
 from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
@@ -203,7 +203,7 @@ def read_source_hosts_of_binding(location_record: bytes, binding_offset: int) ->
         or validate_and_count_name_value_pairs(location_record, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
-    return dict(decode_pairs(location_record[start:end])).get(REGISTERED_FROM_HOSTS_FIELD, b"")
+    return find_value_by_name(location_record[start:end], REGISTERED_FROM_HOSTS_FIELD) or b""
 
 
 def is_sips(uri: bytes) -> bool:

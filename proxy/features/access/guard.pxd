@@ -7,6 +7,7 @@ from proxy.features.access.tenants cimport has_several_tenants
 from proxy.features.topology_hiding.dialog_references cimport may_reference_dialog
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
+from proxy.sip.grammar cimport find_byte
 from proxy.sip.message cimport Message
 
 cdef class AccessGuard(Feature):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import cython
+
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
@@ -27,6 +29,9 @@ from proxy.features.topology_hiding.dialog_references import may_reference_dialo
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
+
+if not cython.compiled:
+    from proxy.sip.grammar import find_byte
 
 
 class AccessGuard(Feature):
@@ -85,9 +90,11 @@ def _needs_check_with_one_tenant(request: ProxyRequest) -> bool:
 
 def _has_parameter_with_i(uri: bytes) -> bool:
     """Return False if a URI certainly has no parameter `intercom`. This is much faster than parsing it."""
-    for index in range(len(uri) - 1):
-        if uri[index] == ord(";") and (uri[index + 1] | 0x20 == ord("i") or uri[index + 1] == ord("%")):
+    index = find_byte(uri, 0, len(uri), ord(";"))
+    while 0 <= index < len(uri) - 1:
+        if uri[index + 1] | 0x20 == ord("i") or uri[index + 1] == ord("%"):
             return True
+        index = find_byte(uri, index + 1, len(uri), ord(";"))
     return False
 
 

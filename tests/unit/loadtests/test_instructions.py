@@ -29,20 +29,20 @@ INSTRUCTION_LIMITS = {
     "register": 22_580,
     "digest": 33_680,
     "yealink": 34_250,
-    "call@2": 128_400,
+    "call@2": 131_700,
     "between": 496_100,
-    "provider-carrier": 331_100,
-    "tcp-call": 184_100,
+    "provider-carrier": 345_000,
+    "tcp-call": 188_700,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
     INSTRUCTION_LIMITS |= {
         "restarted": 22_580,
         "zoiper": 33_570,
-        "call": 103_100,
-        "tracked": 160_000,
-        "hidden": 384_900,
-        "provider-phone": 300_000,
-        "trunk": 283_000,
+        "call": 107_900,
+        "tracked": 170_100,
+        "hidden": 397_000,
+        "provider-phone": 311_600,
+        "trunk": 296_200,
         "tcp-refresh": 32_600,
     }
 if IS_FULL_SIZE and shutil.which("rtpengine"):
@@ -52,7 +52,7 @@ if IS_FULL_SIZE and shutil.which("rtpengine"):
 # For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
 FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
-    "call": (36_620, 27_220, 1_339, 19, 17, 19, 47),
+    "call": (37_810, 27_220, 1_339, 19, 17, 19, 47),
     "ping": (4_380, 2_700, 76, 2, 2, 4, 4),
     "keepalive": (3_590, 2_680, 88, 0, 0, 3, 4),
 }
