@@ -486,7 +486,8 @@ def test_marked_callback_passes_the_settings_only_from_a_carrier(provider, heade
 @pytest.mark.parametrize("dialled", ["112", "112#"])
 def test_unmarked_callback_rings_for_half_an_hour_after_an_emergency_call(provider, dialled):
     provider.set(BOB, forward_always=MOBILE, reject_anonymous=True)
-    assert where(invite := provider.dial(dialled, BOB)) == "north 112"
+    invite = provider.dial(dialled, BOB)
+    assert where(invite) == "north 112"
     provider.answer(invite, 200)
     assert where(provider.call_in(Privacy="id")) == BOB
     provider.advance(1_801)

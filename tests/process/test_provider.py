@@ -109,7 +109,7 @@ def test_following_provider_guide_yields_working_calls(
         assert written["cluster"] == tomllib.loads(machine.localize(block))["cluster"]
         machine.address = machine.virtual_ip
     assert send(first, "REGISTER") == 200
-    # once the user has been replicated from the first server
+    wait_for(lambda: user in second.run("sipherd user list"))  # polling by REGISTER would get the phone banned
     wait_for(lambda: send(second, "REGISTER") == 200)
     handset.auto_reply_status = 200
     before = len(numbers(handset))
