@@ -1,7 +1,7 @@
 """Removal of auto-answer (intercom) headers, which would let a caller eavesdrop on a room.
 
 Vendors use many values in Alert-Info and Call-Info (`info=alert-autoanswer`, `Ring Answer`,
-`answer-after=0`, `intercom=true`). There are also dedicated headers (RFC 5373).
+`answer-after=0`, `intercom=true`, `delay=0`). There are also dedicated headers (RFC 5373).
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from proxy.core.header_changes import HeaderChanges
 from proxy.sip.headers import split_commas
 from proxy.sip.message import Message
 
-_AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
+_AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer", b"X-Auto-Answer")
 _ALERT_AND_CALL_INFO_HEADERS = (b"Alert-Info", b"Call-Info")
-_AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
+_AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom|;\s*delay\s*=", re.IGNORECASE)
 
 
 def asks_for_auto_answer(request: Message) -> bool:

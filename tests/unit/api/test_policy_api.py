@@ -260,6 +260,8 @@ def test_remove_identity_strips_asserted_identity_headers(kit: KitFactory, name:
         ("Answer-Mode: Auto", None),
         ("Priv-Answer-Mode: Auto", None),
         ("P-Auto-Answer: normal", None),
+        ("X-Auto-Answer: true", None),
+        ("Alert-Info: <sip:x> ; Delay = 0", None),
         ("Alert-Info: <http://x/>;info=alert-autoanswer", None),
         ("Call-Info: <sip:x>;answer-after=0", None),
         ("Call-Info: <http://x/a.png>;purpose=icon, <sip:x>;Intercom=true", "purpose=icon"),
