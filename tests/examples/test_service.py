@@ -287,6 +287,20 @@ def test_do_not_disturb(provider):
     assert where(provider.dial(BOB, method="MESSAGE")) == BOB
 
 
+@pytest.mark.parametrize("privacy", ["id", "user", "user;id", "none"])
+@pytest.mark.parametrize("settings", [{}, {"do_not_disturb": True}, {"forward_always": MOBILE}], ids=str)
+def test_withheld_number_is_in_the_cdr_and_at_the_carrier_but_never_in_from(provider, settings, privacy):
+    provider.set(BOB, **settings)
+    for invite, number in (provider.call_in(Privacy=privacy), STRANGER), (provider.dial(BOB, Privacy=privacy), ALICE):
+        assert (number in invite.header("From")) == (privacy == "none")
+        provider.answer(invite, 200)
+        assert provider.cdr(invite).get("withheld", False) == (privacy != "none")
+        if "forward_always" in settings:
+            assert provider.cdr(invite)["caller_id"] in invite.header("P-Asserted-Identity")
+        else:
+            assert provider.cdr(invite)["caller_id"] == number
+
+
 def test_anonymous_call_rejection(provider):
     assert where(provider.call_in(Privacy="id")) == BOB
     provider.set(BOB, reject_anonymous=True)
