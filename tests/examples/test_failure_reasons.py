@@ -78,7 +78,7 @@ def over_the_limit() -> str:
     kit.add_trunk("alice@example.com", addresses=["192.0.2.1"])
     kit.users.settings["alice@example.com"] = {"channels": 1}
     for _ in range(2):
-        kit.request("INVITE", "sip:4930123@example.com")
+        kit.request("INVITE", "sip:+4940123456@example.com")
     return history_texts(kit, b"alice")[0]
 
 
