@@ -14,6 +14,7 @@ from proxy.features.access.permissions import PERMISSIONS, Action, Role
 from proxy.features.b2bua import consultation, parking
 from proxy.features.blf import call_index, subscribe
 from proxy.features.pickup import call_pickup
+from proxy.features.policy_tools.auto_answer import _ALERT_AND_CALL_INFO_HEADERS, _AUTO_ANSWER_HEADERS
 from tests.access.attempts import ATTEMPTS, COMMANDS, HONEST_IDENTITIES, IDENTITIES, Sender
 from tests.access.provider import BOB, LAYOUTS, OURS, Provider
 from tests.support.features.toll_fraud_agents import CARRIER, LANDLINE, ROOT
@@ -161,6 +162,15 @@ def test_intercom_call_from_another_tenant_still_rings(tmp_path, layout):
     assert (provider.eve.register(), provider.eve.dial(provider.fay.aor).status) == (200, 200)
     assert provider.eve.dial(provider.bob.aor, f"Call-Info: <sip:x>;answer-after=0, {icon}").status == 200
     assert [invite.named(b"Call-Info") for invite in provider.bob.requests("INVITE")] == [[icon.encode()]]
+
+
+@pytest.mark.parametrize("name", [each.decode() for each in (*_AUTO_ANSWER_HEADERS, *_ALERT_AND_CALL_INFO_HEADERS)])
+@pytest.mark.parametrize("spell", [str, str.lower, str.upper])
+def test_every_auto_answer_header_is_removed_between_tenants_only(tmp_path, name, spell):
+    provider = Provider(tmp_path, OPEN_POLICY)
+    for caller in provider.eve, provider.ann:
+        assert caller.dial(provider.bob.aor, f"{spell(name)}: <sip:x>;delay=0").status == 200
+    assert [bool(invite.named(name.encode())) for invite in provider.bob.requests("INVITE")] == [False, True]
 
 
 @pytest.mark.parametrize("event", ["refer;id=2", "message-summary", "presence.winfo", "Conference"])

@@ -112,6 +112,8 @@ def _may_be_command(request: Message) -> bool:
     for index in range(request.header_count):
         if not request.header_id[index]:
             letter = data[request.name_start[index]] | 0x20
+            if letter == ord("x") and data[request.name_start[index] + 1] == ord("-"):  # as in X-Auto-Answer
+                letter = data[request.name_start[index] + 2] | 0x20
             if letter == ord("a") or letter == ord("c") or letter == ord("p"):
                 return True
     return False
