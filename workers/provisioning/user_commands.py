@@ -76,10 +76,10 @@ class UserAccount:
         if record := users.get(self.id):
             return record
         has_aliases = inspect(connection).has_table(AliasStore.table_name)
-        alias = AliasStore(connection, self._config, ChangedRecords()).get(self.id) if has_aliases else None
+        aliases = AliasStore(connection, self._config, ChangedRecords())
+        alias = aliases.get(self.id) if has_aliases else None
         name, _, domain = self.id.rpartition("@")
         if has_aliases and alias is None and name.removeprefix("+").isdigit():
-            aliases = AliasStore(connection, self._config, ChangedRecords())
             blocks = (f"{name[:length]}*" for length in range(len(name), 0, -1))
             alias = next(filter(None, (aliases.get(f"{x}@{domain}") for x in blocks if is_number_block(x))), None)
         if alias and by_number and (record := users.get(alias["user"])):

@@ -185,11 +185,9 @@ class DirectoryLoader:
         started_at, previous = time.time(), records.read_state()
         if previous is None:  # reserves the room for this record
             _write(records, STATE_KEY, DirectoryState(0, True, records.use_domain))
-        self._confirmed, self._has_overflowed, self._last_ids = (
-            (confirmed := set[int]()),
-            False,
-            dict.fromkeys(_KINDS, -1),
-        )
+        self._confirmed = confirmed = set[int]()
+        self._has_overflowed = False
+        self._last_ids = dict.fromkeys(_KINDS, -1)
         for kind in _KINDS:
             while self._copy_page(records, kind):
                 yield

@@ -115,12 +115,9 @@ class TrunkLoader:
         for address in map(parse_source_address, old_addresses):
             if address not in addresses or old_aor != aor:
                 self._list_owner(address, old_aor, False)
-        if self._write(key, [[*map(str, addresses)], contacts, aor] if addresses or contacts else None):
-            for address in addresses:
-                self._list_owner(address, aor, True)
-        else:
-            for address in addresses:
-                self._list_owner(address, aor, False)
+        is_stored = self._write(key, [[*map(str, addresses)], contacts, aor] if addresses or contacts else None)
+        for address in addresses:
+            self._list_owner(address, aor, is_stored)
 
     def _list_owner(self, address: SourceAddress, aor: str, is_listed: bool) -> None:
         key, entry = build_network_key(address), [address.prefix, aor]

@@ -13,7 +13,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.dialog.legs.nat import is_private_address
 from proxy.dialog.view import Party
-from proxy.features.access.parties import find_owner_of_party, get_live_bindings, local_aor
+from proxy.features.access.parties import find_owner_of_party, get_live_bindings, hostport_of_binding, local_aor
 from proxy.features.access.permissions import Actor
 from proxy.features.home_nodes.forwarding import is_operation_at_peer
 from proxy.features.toll_fraud.destinations import (
@@ -152,8 +152,7 @@ def _is_registered_at(forwarding: ForwardingState, aor: bytes, target: Target, a
     for binding in get_live_bindings(worker, aor):
         if not _list_later_hops(forwarding) <= {*_list_hosts([binding.path]), normalize_host_of_address(address)}:
             continue
-        hostport = binding.received.partition(b";")[0] or contact_hostport(binding.uri)
-        if not binding.path and address.hostport == hostport:
+        if not binding.path and address.hostport == hostport_of_binding(binding):
             owner = find_owner_of_binding(worker, binding, address)
         elif destination == _destination_of(binding.uri) and (binding.path or is_via_home_node):
             owner = find_owner_of_binding(worker, binding, None if is_via_home_node else address)

@@ -54,8 +54,13 @@ def find_binding_of(worker: WorkerContext, party: Party) -> Target | None:
 
 def leads_to_address(binding: Target, address: bytes) -> bool:
     """Return True if a binding's own REGISTER came from an address, so that requests for it go there directly."""
-    own = binding.received.partition(b";")[0] or contact_hostport(binding.uri)
-    return not binding.path and not binding.source_hosts_of_register and own == address.partition(b";")[0]
+    is_direct = not binding.path and not binding.source_hosts_of_register
+    return is_direct and hostport_of_binding(binding) == address.partition(b";")[0]
+
+
+def hostport_of_binding(binding: Target) -> bytes:
+    """Return the host and port to which requests for a binding without a Path are sent."""
+    return binding.received.partition(b";")[0] or contact_hostport(binding.uri)
 
 
 def initial_host_of(party: Party) -> bytes:

@@ -84,8 +84,9 @@ class UserDirectory:
             return None
         for owners in blocks:
             if self._list_visible_domains(number, domain, owners):
-                found_in = self._select_domain(number, domain, owners)
-                name, _, owner_domain = owners[found_in].rpartition("@") if found_in is not None else ("", "", "")
+                if (found_in := self._select_domain(number, domain, owners)) is None:
+                    return None
+                name, _, owner_domain = owners[found_in].rpartition("@")
                 return await self.find_user(name, owner_domain) if name else None
         return None
 
