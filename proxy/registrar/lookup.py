@@ -267,5 +267,5 @@ def target_for_fixed_contact(uri: bytes, aor: bytes, response_timeout_s: float) 
 
 
 def link_spare_contact(target: Target, spare: Target) -> None:
-    """Have `spare` tried if the fixed contact `target` fails."""
+    """Make `spare` the failover target of the fixed contact `target`."""
     target.fallback_outbound_flow = spare

@@ -21,7 +21,7 @@ SLOT = "701"
 
 
 class Identity(NamedTuple):
-    """How a sender names itself. In the templates, `user` and `aor` are its own."""
+    """The From URI and identity headers of a request. In the templates, `user` and `aor` are the sender's."""
 
     from_uri: str
     headers: tuple[str, ...] = ()

@@ -28,7 +28,7 @@ TrunkLists = Mapping[str, Sequence[str]]  # new values by column
 
 
 class TrunkRow(NamedTuple):
-    """What a user's row says about its trunk. The items are not validated, because any tool may have written them."""
+    """The trunk columns of a `subscriber` row. Any tool may have written them, so the items may be invalid."""
 
     user: UserAddress
     addresses: list[str]

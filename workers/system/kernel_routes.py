@@ -104,10 +104,11 @@ def resolve_neighbour(interface_index: int, address: IpAddress) -> None:
 
 
 def set_broadcast_reprobing(interface_index: int, like: IpAddress, is_on: bool) -> None:
-    """Have the kernel keep an interface's unconfirmed ARP or NDP entries and probe them by broadcast, or end that.
+    """Turn broadcast probing of an interface's unconfirmed ARP or NDP entries on or off. It keeps them usable.
 
-    By default it discards an entry after three unicast probes, and then sends nothing to that neighbour until it
-    responds. A value that the operator has set in `mcast_resolicit` stays. Raise PermissionError without CAP_NET_ADMIN.
+    By default the kernel discards an entry after three unicast probes, and then sends nothing to that neighbour until
+    it responds. A value that the operator has set in `mcast_resolicit` stays.
+    Raise PermissionError without CAP_NET_ADMIN.
     """
     setting = Path(f"/proc/sys/net/ipv{like.version}/neigh", socket.if_indextoname(interface_index), "mcast_resolicit")
     present, wanted = (0, _BROADCAST_REPROBES) if is_on else (_BROADCAST_REPROBES, 0)

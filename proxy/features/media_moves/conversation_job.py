@@ -46,7 +46,7 @@ class ConversationJob(CallJob):
         return True
 
     def start_at_owner(self) -> None:
-        """Have the call's owner check it, which continues a stored move or remedy."""
+        """Ask the worker that owns the call to check it, which continues a stored move or remedy."""
         if (call := self.legs.client.load_owned_dialog(self.key)) is not None and call.is_live:
             self.media.mover.request_check(call)
 

@@ -66,7 +66,7 @@ class _RecordingJob(CallJob):
         return [self.key, state.leg_key] if state is not None and state.leg_key else [self.key]
 
     def start_at_owner(self) -> None:
-        """Have the call's owner take the step."""
+        """Ask the worker that owns the call to take the step."""
         self._recordings.send_step_request(self.key)
 
     def on_finished(self) -> None:
