@@ -67,11 +67,12 @@ class UserDirectory:
             return None
         aliases = await self._read(ALIAS_RECORD, number, domain)
         users = {} if domain in aliases else await self._read(USER_RECORD, number, domain)
-        found_in = self._select_domain(number, domain, aliases | users)
-        if found_in is None:
+        candidates = self._list_visible_domains(number, domain, aliases | users)
+        if not candidates:
             trunks = self.worker.features.get(TrunkAccounts)
-            blocks = [] if trunks is None else trunks.list_blocks(number)
-            return await self.find_block_owner(number, domain, blocks) if blocks else None
+            return None if trunks is None else await self._select_by_block(number, domain, trunks.list_blocks(number))
+        if (found_in := self._select_domain(number, candidates)) is None:
+            return None
         if found_in not in aliases:
             return DirectoryEntry(number, found_in, users[found_in])
         name, _, owner_domain = aliases[found_in].rpartition("@")
@@ -82,9 +83,12 @@ class UserDirectory:
         exact = await self._read(ALIAS_RECORD, number, domain) | await self._read(USER_RECORD, number, domain)
         if self._list_visible_domains(number, domain, exact):
             return None
+        return await self._select_by_block(number, domain, blocks)
+
+    async def _select_by_block(self, number: str, domain: str, blocks: list[ValuesByDomain]) -> DirectoryEntry | None:
         for owners in blocks:
-            if self._list_visible_domains(number, domain, owners):
-                if (found_in := self._select_domain(number, domain, owners)) is None:
+            if candidates := self._list_visible_domains(number, domain, owners):
+                if (found_in := self._select_domain(number, candidates)) is None:
                     return None
                 name, _, owner_domain = owners[found_in].rpartition("@")
                 return await self.find_user(name, owner_domain) if name else None
@@ -120,15 +124,16 @@ class UserDirectory:
             domain = min(users, default=domain)
         return DirectoryEntry(name, domain, users[domain]) if domain in users else None
 
-    def _select_domain(self, number: str, domain: str, found: ValuesByDomain) -> str | None:
-        """Return the domain whose user or alias is meant, among those in `found`."""
-        candidates = self._list_visible_domains(number, domain, found)
+    def _select_domain(self, number: str, candidates: list[str]) -> str | None:
+        """Return the only domain that has a number; None, with a warning, if there are several."""
         if len(candidates) > 1:
             self.worker.log.warning("number belongs to several users", number=number, domains=", ".join(candidates))
         return candidates[0] if len(candidates) == 1 else None
 
     def _list_visible_domains(self, number: str, domain: str, found: ValuesByDomain) -> list[str]:
         """Return those domains in `found` that a lookup in `domain` may mean."""
+        if not found:
+            return []
         if domain and domain in found:
             return [domain]
         if not self._use_domain:

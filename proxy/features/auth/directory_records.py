@@ -44,6 +44,8 @@ class DirectoryRecords:
         self.table = table
         self.use_domain = use_domain
         self._max_age_s = max_age_s
+        self._state: DirectoryState | None = None
+        self._state_payload: bytes | None = None  # from which `_state` was decoded
 
     def build_key(self, kind: bytes, name: str, domain: str) -> bytes:
         """Return the key of the record that holds a user or an alias."""
@@ -58,8 +60,11 @@ class DirectoryRecords:
     def read_state(self) -> DirectoryState | None:
         """Return the state, or None if the database has not been read under the current settings."""
         payload = self.table.read(STATE_KEY)
-        state = None if payload is None else DirectoryState(*orjson.loads(payload)[:3])
-        return state if state is not None and state.use_domain == self.use_domain else None
+        if payload != self._state_payload:
+            state = None if payload is None else DirectoryState(*orjson.loads(payload)[:3])
+            self._state = state if state is not None and state.use_domain == self.use_domain else None
+            self._state_payload = payload
+        return self._state
 
     def get(self, kind: bytes, name: str, domain: str, now: int) -> ValuesByDomain | None:
         """Return the record for a name, which is empty if nobody has it. Return None if only the database knows."""

@@ -34,11 +34,17 @@ def find_address_owner(request: ProxyRequest) -> AddressOwner | None:
     trunks, message = request.worker.features.get(TrunkAccounts), request.message
     if trunks is None or request.method == "REGISTER" or message.has(PROXY_AUTHORIZATION) or message.has(AUTHORIZATION):
         return None
-    owners = trunks.list_address_owners(request.source.host)
-    if not owners:
-        return None
+    if trunks.last_checked_request is not message:  # `must_authenticate` and both paths of `authorize` ask in turn
+        owners = trunks.list_address_owners(request.source.host)
+        trunks.last_address_owner = _select_owner(request, owners) if owners else None
+        trunks.last_checked_request = message
+    owner: AddressOwner | None = trunks.last_address_owner
+    return owner
+
+
+def _select_owner(request: ProxyRequest, owners: list[AddressOwner]) -> AddressOwner | None:
     if not request.in_dialog:
-        owner = select_address_owner(owners, dialled := unescape_user(message.uri.user))
+        owner = select_address_owner(owners, dialled := unescape_user(request.message.uri.user))
         if owner is None and (users := [each.aor for each in owners if dialled.startswith(each.prefix)]):
             request.worker.log.warning("address belongs to several users", users=b", ".join(users[:5]))
         return owner

@@ -11,6 +11,7 @@ from proxy.core.hooks import Feature
 from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.features.auth.trunk_records import TrunkRecords, TrunkSummary
 from proxy.registrar.lookup import Target, is_sips, link_spare_contact, target_for_fixed_contact
+from proxy.sip.message import Message
 from proxy.sip.uri import escape_user, parse_uri, uri_with
 
 if TYPE_CHECKING:
@@ -33,12 +34,15 @@ class TrunkAccounts(Feature):
     def __init__(self, worker: WorkerContext, records: TrunkRecords, directory: UserDirectory) -> None:
         self.directory = directory
         self.summary = TrunkSummary()
+        self.last_checked_request: Message | None = None  # by `find_address_owner`, with its result
+        self.last_address_owner: AddressOwner | None = None
         self._worker = worker
         self._records = records
 
     def refresh(self) -> None:
         """Read the table's summary, and install or remove the feature accordingly."""
         self.summary, features = self._records.read_summary(), self._worker.features
+        self.last_checked_request = None
         if self.summary.is_empty == (TrunkAccounts in features):
             features[TrunkAccounts] = None if self.summary.is_empty else self
 
