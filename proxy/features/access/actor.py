@@ -97,9 +97,7 @@ def find_user_of_sending_leg(forwarding: ForwardingState) -> bytes:
         return b""
     worker = forwarding.worker
     is_answered = sender.is_caller or sender.answered_at_ms > 0  # a callee's binding may have expired since then
-    return verified_aor(worker, sender) or (
-        find_user_of_party(worker.registrar.rules.domains, sender) if is_answered else b""
-    )
+    return verified_aor(worker, sender) or (find_user_of_party(worker, sender) if is_answered else b"")
 
 
 def find_verified_sending_leg(forwarding: ForwardingState) -> Party | None:

@@ -4,7 +4,7 @@ from proxy.core.forwarding cimport ForwardingState
 from proxy.core.hooks cimport Feature
 from proxy.core.request cimport ServerRequest
 from proxy.features.access.tenants cimport has_several_tenants
-from proxy.features.topology_hiding.dialog_references cimport may_reference_dialog
+from proxy.features.topology_hiding.dialog_references cimport is_refer, may_reference_dialog
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport find_byte
@@ -22,6 +22,5 @@ cdef class AccessGuard(Feature):
 
 @cython.locals(index=Py_ssize_t)
 cdef bint _has_parameter_with_i(bytes uri) except -1
-cdef bint _is_refer(Message request) except -1
 @cython.locals(data=bytes, letter=int, index=int)
 cdef bint _may_be_command(Message request) except -1

@@ -25,7 +25,7 @@ from proxy.features.access.refer import identify_refer_sender, reject_refer_if_u
 from proxy.features.access.replaces import check_referenced_calls
 from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
-from proxy.features.topology_hiding.dialog_references import may_reference_dialog
+from proxy.features.topology_hiding.dialog_references import is_refer, may_reference_dialog
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -40,7 +40,7 @@ class AccessGuard(Feature):
     def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
         """Return the handler for an in-dialog request. For a command, it first identifies the sender."""
         message, worker = forwarding_state.message, forwarding_state.worker
-        if _is_refer(message):
+        if is_refer(message):
             return partial(identify_refer_sender, policy)
         if len(forwarding_state.dialog_id) > 0 or not _may_be_command(message) or Authentication not in worker.features:
             return policy
@@ -57,7 +57,7 @@ class AccessGuard(Feature):
             return
         if received.is_from_peer_node or Authentication not in received.worker.features:
             return
-        if _is_refer(message):
+        if is_refer(message):
             reject_refer_if_unauthorized(request, targets)
         if has_several_tenants(received.worker.registrar.rules.domains):
             prepare_branch_check(request)
@@ -98,17 +98,12 @@ def _has_parameter_with_i(uri: bytes) -> bool:
     return False
 
 
-def _is_refer(request: Message) -> bool:
-    """Return True if a request is a REFER. The first letter is compared first, for speed."""
-    return request.data[request.start] == ord("R") and request.method == "REFER"
-
-
 def _may_be_command(request: Message) -> bool:
     """Return False if `find_command` would certainly find nothing. This is much faster."""
     data = request.data
     letter = data[request.start]
     if letter != ord("I") and letter != ord("U"):
-        return letter == ord("N") or letter == ord("S") or _is_refer(request)
+        return letter == ord("N") or letter == ord("S") or is_refer(request)
     for index in range(request.header_count):
         if not request.header_id[index]:
             letter = data[request.name_start[index]] | 0x20

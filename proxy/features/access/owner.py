@@ -13,7 +13,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.dialog.legs.nat import is_private_address
 from proxy.dialog.view import Party
-from proxy.features.access.parties import find_owner_of_party, get_live_bindings, hostport_of_binding, local_aor
+from proxy.features.access.parties import find_user_of_party, get_live_bindings, hostport_of_binding, local_aor
 from proxy.features.access.permissions import Actor
 from proxy.features.home_nodes.forwarding import is_operation_at_peer
 from proxy.features.toll_fraud.destinations import (
@@ -132,7 +132,7 @@ def _is_chosen_by_policy(forwarding: ForwardingState, target: Target) -> bool:
 def _find_owner_of_leg(forwarding: ForwardingState, target: Target, address: Address, party: Party) -> bytes | None:
     """Return the user of an in-dialog request's recipient, if the request really goes there."""
     worker = forwarding.worker
-    aor = find_owner_of_party(worker, party)
+    aor = find_user_of_party(worker, party)
     if not (aor or party.is_caller or party.is_gateway()):  # called by its Contact; the bindings decide below
         aor = local_aor(worker, party.uri)
     if not aor or not party.is_in_call:

@@ -119,19 +119,8 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     return not binding.uri_source_flags or address is None or not is_gateway_or_trusted_address(worker, address)
 
 
-def find_user_of_party(domains: Domains, party: Party) -> bytes:
-    """Return the user who authenticated as the caller, or whose binding answered; empty if there is none.
-
-    Unlike `verified_aor`, this does not depend on the user's current bindings.
-    """
-    if party.is_gateway():
-        return b""
-    is_named_by_to = not party.is_caller and not party.flags & LEG_FLAG_CALLEE_IS_EXTERNAL
-    return party.account or (_aor_in(domains, party.uri) if is_named_by_to else b"")
-
-
-def find_owner_of_party(worker: WorkerContext, party: Party) -> bytes:
-    """Return what `find_user_of_party` does, but for a ringing callee the user whose binding is being called."""
+def find_user_of_party(worker: WorkerContext, party: Party) -> bytes:
+    """Return the result of dialog tracking's `find_user_of`, which this package must not import."""
     observer = worker.features.dialog_observer
     return b"" if observer is None else observer.find_user_of(party)
 
@@ -148,10 +137,11 @@ async def may_act_as(request: ProxyRequest, user: User, aor: bytes) -> bool:
 
 def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
     """Return the AoR for a URI that has a user part and a local domain; empty bytes for any other URI."""
-    return _aor_in(worker.registrar.rules.domains, uri)
+    return local_aor_in(worker.registrar.rules.domains, uri)
 
 
-def _aor_in(domains: Domains, uri: bytes) -> bytes:
+def local_aor_in(domains: Domains, uri: bytes) -> bytes:
+    """Return the AoR for a URI that has a user part and one of these domains; empty bytes for any other URI."""
     try:
         parsed = parse_uri(uri)
         return domains.aor_key_for_uri(parsed) if parsed.user and domains.is_local_host(parsed.host) else b""

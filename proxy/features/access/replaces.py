@@ -12,7 +12,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.billing.rejection_sources import REJECTED_FORBIDDEN_TARGET
 from proxy.dialog.view import Party
 from proxy.features.access.branch_check import Command, list_actors
-from proxy.features.access.parties import find_owner_of_party, initial_host_of
+from proxy.features.access.parties import find_user_of_party, initial_host_of
 from proxy.features.access.permissions import Action, Actor, is_permitted
 from proxy.features.toll_fraud.protected import normalize_host_of_address
 from proxy.features.toll_fraud.reporting import log_denied_request
@@ -50,7 +50,7 @@ def _with_lower_case_tags(value: bytes) -> bytes:
 
 def _list_names(worker: WorkerContext, party: Party) -> list[bytes]:
     """Return a party's user, and the address at which its call runs."""
-    return [find_owner_of_party(worker, party), party.address.partition(b";")[0]]
+    return [find_user_of_party(worker, party), party.address.partition(b";")[0]]
 
 
 def _reject(request: ProxyRequest) -> None:
@@ -69,7 +69,7 @@ def _may_replace(request: ProxyRequest, actor: Actor, parties: list[Party]) -> b
     domains = request.worker.registrar.rules.domains
     host, owners = normalize_host_of_address(request.source), []
     for party in parties:
-        if owner := find_owner_of_party(request.worker, party):
+        if owner := find_user_of_party(request.worker, party):
             owners.append(owner)
         elif not actor.aor and initial_host_of(party) == host:
             return True

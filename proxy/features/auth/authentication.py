@@ -530,9 +530,17 @@ class Authentication(Feature):
 
     async def is_pbx_account(self, user: User) -> bool:
         """Return True if the `subscriber` table marks a user as a PBX with many numbers."""
-        query = self.build_subscriber_query(user.name, self.rules.realm or user.realm, user.domain)
-        result = None if self.uses_policy_passwords else await self.user_lookup.lookup(query)
+        result = await self._look_up_subscriber(user)
         return result is not None and is_pbx(result.encoded_rows)
+
+    async def is_user_suspended(self, user: User) -> bool:
+        """Return True if a user is known to be suspended; False also if the database has failed."""
+        result = await self._look_up_subscriber(user)
+        return result is not None and is_suspended(result.encoded_rows)
+
+    async def _look_up_subscriber(self, user: User) -> CachedUserQueryResult | None:
+        query = self.build_subscriber_query(user.name, self.rules.realm or user.realm, user.domain)
+        return None if self.uses_policy_passwords else await self.user_lookup.lookup(query)
 
     async def user_owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
         """Return True if the `dbaliases` or `uri` table allows `user` to use `uri`.

@@ -95,11 +95,7 @@ def _allow_emergency_call_back(request: ProxyRequest, auth: Authentication, user
 
 async def _unless_suspended(request: ProxyRequest, auth: Authentication, user: User) -> User | None:
     """Return the user who forwards or transfers a call, or reject the call if that user is known to be suspended."""
-    query = auth.build_subscriber_query(user.name, auth.rules.realm or user.realm, user.domain)
-    result = None if auth.uses_policy_passwords else await auth.user_lookup.lookup(query)
-    if result is not None and is_suspended(result.encoded_rows) and not admit_suspended_user(request):
-        return None
-    return user
+    return None if await auth.is_user_suspended(user) and not admit_suspended_user(request) else user
 
 
 def record_billing_account(request: ProxyRequest, user: User) -> None:

@@ -39,7 +39,7 @@ from proxy.dialog.feature_state.topology_hiding import (
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import Party
 from proxy.features.access.actor import find_sending_leg
-from proxy.features.access.parties import find_user_of_party, initial_host_of, local_aor, verified_aor
+from proxy.features.access.parties import initial_host_of, local_aor, verified_aor
 from proxy.features.access.payers import user_for_aor
 from proxy.features.access.refer import REASON_UNKNOWN_SENDER, may_refer_without_authentication, reject_refer
 from proxy.features.access.tenants import has_several_tenants
@@ -74,6 +74,7 @@ from proxy.features.caller_id.evidence import verified_party_uri
 from proxy.features.dialog_tracking.call_setup.identity import has_privacy_header, stored_caller_id_headers
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
+from proxy.features.dialog_tracking.in_dialog.target_refresh import find_user_of
 from proxy.features.gateways.failover import find_source_gateway
 from proxy.features.media.bridged_media import has_media_relay, parse_stored_address
 from proxy.features.toll_fraud.protected import normalize_host_of_address
@@ -311,9 +312,9 @@ def _find_user_behind_proxy(request: ProxyRequest) -> bytes:
         return b""
     host = normalize_host_of_address(request.source)
     parties = [each for each in (sender, sender.other) if each.route_set and initial_host_of(each) == host]
-    if any(each is sender for each in parties) and not find_user_of_party(domains, sender):
+    if any(each is sender for each in parties) and not find_user_of(domains, sender):
         return b""  # an outside caller who came through that proxy
-    return next(filter(None, (find_user_of_party(domains, each) for each in parties)), b"")
+    return next(filter(None, (find_user_of(domains, each) for each in parties)), b"")
 
 
 def _registered_user_of_sender(request: ProxyRequest) -> User | None:

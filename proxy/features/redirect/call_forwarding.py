@@ -14,7 +14,6 @@ from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, R
 from proxy.errors import BadMessage
 from proxy.features.access.payers import user_for_aor
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.subscriber import is_suspended
 from proxy.features.caller_id.evidence import account_uri, user_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import track_call
@@ -127,21 +126,11 @@ async def _find_refusal(request: ProxyRequest, forward: Forward, visited: list[b
     number = _VISUAL_SEPARATOR_PATTERN.sub(b"", unquote_to_bytes(matcher.dialled_number(forward.target)))
     if matcher.is_emergency_number(number):
         return 403
-    if await _is_user_suspended(request, forward.user):
+    auth = worker.features.get(Authentication)
+    if auth is not None and await auth.is_user_suspended(auth.user_for_aor(forward.user)):
         request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, causes.SUSPENDED_USER
         return 403
     return 0
-
-
-async def _is_user_suspended(request: ProxyRequest, aor: bytes) -> bool:
-    auth = request.worker.features.get(Authentication)
-    if auth is None or auth.uses_policy_passwords:
-        return False
-    user = auth.user_for_aor(aor)
-    result = await auth.user_lookup.lookup(
-        auth.build_subscriber_query(user.name, auth.rules.realm or user.realm, user.domain)
-    )
-    return result is not None and is_suspended(result.encoded_rows)
 
 
 async def _route_forwarded(

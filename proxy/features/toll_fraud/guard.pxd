@@ -6,9 +6,9 @@ from proxy.features.toll_fraud.destinations cimport (
     is_destination_allowed, build_route_params_for_trusted_parties,
 )
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
+from proxy.features.topology_hiding.dialog_references cimport is_refer
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
-from proxy.sip.message cimport Message
 
 cdef class TollFraudGuard(Feature):
     cdef GatewayAndTrustedAddresses protected_addresses
@@ -22,5 +22,3 @@ cdef class TollFraudGuard(Feature):
     cpdef int check_destination(
         self, ForwardingState forwarding_state, Target target, Address address,
         bint is_from_dns) except -1
-
-cdef bint _is_refer(Message request) except -1

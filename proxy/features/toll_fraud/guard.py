@@ -18,10 +18,10 @@ from proxy.features.toll_fraud.destinations import (
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.unreplicated import drop_request_of_unreplicated_dialog, must_wait_for_dialog_replication
+from proxy.features.topology_hiding.dialog_references import is_refer
 from proxy.registrar.layout import TARGET_FROM_UNSIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
-from proxy.sip.message import Message
 
 
 class TollFraudGuard(Feature):
@@ -40,8 +40,8 @@ class TollFraudGuard(Feature):
         A re-INVITE or REFER is dropped if its dialog record has not yet been replicated from a peer, so that the record
         can arrive before the sender retransmits the request.
         """
-        is_refer = _is_refer(forwarding_state.message)
-        lacks_record = (forwarding_state.is_invite or is_refer) and must_wait_for_dialog_replication(forwarding_state)
+        needs_record = forwarding_state.is_invite or is_refer(forwarding_state.message)
+        lacks_record = needs_record and must_wait_for_dialog_replication(forwarding_state)
         if lacks_record and self.messages_awaiting_replication.must_wait_for_record(
             forwarding_state.message, forwarding_state.worker.now
         ):
@@ -85,8 +85,3 @@ class TollFraudGuard(Feature):
                     forwarding_state, from_trusted, to_protected
                 )
         return 0
-
-
-def _is_refer(request: Message) -> bool:
-    """Return True if a request is a REFER. The first letter is compared first, for speed."""
-    return request.data[request.start] == ord("R") and request.method == "REFER"

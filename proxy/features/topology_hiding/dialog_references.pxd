@@ -5,6 +5,7 @@ from proxy.sip.message cimport Message
 
 cdef int REFER_TO, REPLACES
 
+cpdef bint is_refer(Message request) except -1
 @cython.locals(index=int, letter=int)
 cpdef bint may_reference_dialog(Message request) except -1
 

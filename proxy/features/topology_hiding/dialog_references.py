@@ -98,6 +98,11 @@ def find_referenced_party(worker: WorkerContext, value: bytes) -> Party | None:
     return None if worker.dialog_tracker is None else worker.dialog_tracker.find_party_by_tags(call_id, own, other)
 
 
+def is_refer(request: Message) -> bool:
+    """Return True if a request is a REFER. The first letter is compared first, for speed."""
+    return request.data[request.start] == ord("R") and request.method == "REFER"
+
+
 def may_reference_dialog(request: Message) -> bool:
     """Return False if `list_reference_headers` would certainly find nothing. This is much faster."""
     for index in range(request.header_count):

@@ -5,11 +5,12 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.moved_phones import find_moved_party
+from proxy.dialog.encoding.layout import LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.legs.nat import host_of, without_flow
 from proxy.dialog.legs.reachability import put_new_address, put_unreachable_since
 from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.view import Party
-from proxy.features.access.parties import find_user_of_party
+from proxy.features.access.parties import local_aor_in
 from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state
 from proxy.registrar.devices import contact_hostport, device_address
 from proxy.registrar.domains import Domains
@@ -48,9 +49,15 @@ def is_from_known_address(request: ForwardingState, phone: Party) -> bool:
 
 
 def find_user_of(domains: Domains, party: Party) -> bytes:
-    """Return the user who authenticated as the caller, or whose binding was called; empty if there is none."""
-    if party.is_gateway() or party.is_caller or party.answered_at_ms:
-        return find_user_of_party(domains, party)
+    """Return the user who authenticated as the caller, or whose binding was called; empty if there is none.
+
+    Unlike `verified_aor`, this does not depend on the user's current bindings.
+    """
+    if party.is_gateway():
+        return b""
+    if party.is_caller or party.answered_at_ms:
+        is_named_by_to = not party.is_caller and not party.flags & LEG_FLAG_CALLEE_IS_EXTERNAL
+        return party.account or (local_aor_in(domains, party.uri) if is_named_by_to else b"")
     setup = load_pending_invite_state(party.dialog)
     targets = [
         branch.target
