@@ -38,12 +38,12 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
-from workers.storage.directory_writes import try_write_record
+from workers.storage.directory_writes import FULL_READ_INTERVAL_SHARE, try_write_record
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.trunk_loader import TrunkLoader
+from workers.tables.users import reserve_disk_space
 
 _KINDS: Final = (USER_RECORD, ALIAS_RECORD)
-_FULL_READ_INTERVAL_SHARE: Final = 0.8  # of `cache_ttl`
 _NEW_ROWS_INTERVAL_S: Final = 2.0
 _DEMAND_CHECK_INTERVAL_S: Final = 0.2
 _RETRY_INTERVAL_S: Final = 0.5
@@ -53,7 +53,7 @@ _MAX_CHANGED_NAMES: Final = 5_000  # beyond this, the tables are read in full in
 class DirectoryLoader:
     """The only writer of the user directory. It maintains that only while workers use it.
 
-    It also schedules the reads of the trunk table, because the same changes of users concern both.
+    It also drives the `TrunkLoader`, because the same changes of users concern both.
     """
 
     def __init__(
@@ -73,8 +73,7 @@ class DirectoryLoader:
         self._logged_error = ""
         trunk_records = open_trunk_records(process_context)
         self._trunks = None if trunk_records is None else TrunkLoader(process_context, databases, trunk_records)
-        self._trunk_read: Iterator[None] | None = None
-        self._trunk_read_at = 0.0
+        self._has_disk_space = False
 
     def on_refresh_request(self, query: StorageQuery) -> None:
         """Note the names and domains in a query's fields as changed. Without any, read the tables in full."""
@@ -93,7 +92,8 @@ class DirectoryLoader:
 
     def restart_full_read(self) -> None:
         """Read both tables again from their first rows."""
-        self._trunk_read, self._trunk_read_at = None, 0.0
+        if self._trunks is not None:
+            self._trunks.schedule_full_read(0.0)
         self._restart_directory_read()
 
     def _restart_directory_read(self) -> None:
@@ -123,11 +123,10 @@ class DirectoryLoader:
             return False
         self.apply_changes()
         try:
-            if self._continue_trunk_read(now):
+            if self._trunks is not None and self._trunks.continue_full_read(now):
                 return True
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
-            self._trunk_read, self._trunk_read_at = None, now + _NEW_ROWS_INTERVAL_S
             return False
         if self._full_read is None and now < min(self._full_read_at, self._new_rows_at):
             return False
@@ -143,35 +142,39 @@ class DirectoryLoader:
                 self._restart_directory_read()
             return False
 
-    def _continue_trunk_read(self, now: float) -> bool:
-        """Do one step of a full read into the trunk table, if one is due; return True unless it has ended."""
-        if self._trunks is not None and self._trunk_read is None and now >= self._trunk_read_at:
-            self._trunk_read = self._trunks.read_everything()
-            self._trunk_read_at = now + self._process_context.config.auth.cache_ttl * _FULL_READ_INTERVAL_SHARE
-        for _ in self._trunk_read or ():
-            return True
-        self._trunk_read = None
-        return False
-
     def _open_if_in_use(self) -> DirectoryRecords | None:
         """Return the directory, or None if the policy does not use it."""
         records = open_directory_records(self._process_context)
-        if records is None or is_directory_in_use(self._process_context):
+        if records is None or (is_directory_in_use(self._process_context) and self._reserve_disk_space(records)):
             return records
         _write(records, STATE_KEY, None)  # the records become outdated from now on
         return None
 
+    def _reserve_disk_space(self, records: DirectoryRecords) -> bool:
+        """Return True if the whole file is allocated. Otherwise the workers keep querying the database."""
+        try:
+            if not self._has_disk_space:
+                reserve_disk_space(records.table)
+                self._has_disk_space = True
+        except OSError as error:
+            self._log_once(error)
+        return self._has_disk_space
+
     def _on_failure(self, error: Exception) -> None:
         is_rejected = isinstance(error, SqlStatementRejected)  # an outage is logged elsewhere
         self._retry_at = time.monotonic() + (_NEW_ROWS_INTERVAL_S if is_rejected else _RETRY_INTERVAL_S)
-        if is_rejected and str(error) != self._logged_error:
+        if is_rejected:
+            self._log_once(error)
+
+    def _log_once(self, error: Exception) -> None:
+        if str(error) != self._logged_error:
             self._logged_error = str(error)
             self._process_context.log.error("user directory not loaded", reason=error)
 
     def _read_next_page(self, records: DirectoryRecords, now: float) -> bool:
         if self._full_read is None and now >= self._full_read_at:
             self._full_read = self._read_everything(records)
-            self._full_read_at = now + self._process_context.config.auth.cache_ttl * _FULL_READ_INTERVAL_SHARE
+            self._full_read_at = now + self._process_context.config.auth.cache_ttl * FULL_READ_INTERVAL_SHARE
         if self._full_read is not None:
             for _ in self._full_read:
                 return True

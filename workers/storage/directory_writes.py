@@ -9,6 +9,7 @@ import orjson
 from proxy.errors import LockTimeout, ShmError
 from proxy.shm.directory_table import DirectoryTable
 
+FULL_READ_INTERVAL_SHARE: Final = 0.8  # of `cache_ttl`
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _MAX_WRITE_ATTEMPTS: Final = 5  # a compaction can make a commit fail
 

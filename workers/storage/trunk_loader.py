@@ -18,7 +18,11 @@ from proxy.features.auth.trunk_records import (
     TrunkRecords,
     TrunkSummary,
     build_block_key,
+    build_network_entry,
     build_network_key,
+    build_user_record,
+    summarize_block,
+    summarize_user,
 )
 from proxy.features.auth.trunk_values import SourceAddress, is_number_block, parse_fixed_contact, parse_source_address
 from proxy.limits.bounds import MAX_FIXED_CONTACTS, MAX_SOURCE_ADDRESSES
@@ -28,7 +32,7 @@ from proxy.shm.batch_scan import iter_batches
 from workers.runtime.child import ChildProcessContext
 from workers.storage.aliases import UserAddress
 from workers.storage.database_set import DatabaseSet
-from workers.storage.directory_writes import try_write_record
+from workers.storage.directory_writes import FULL_READ_INTERVAL_SHARE, try_write_record
 from workers.storage.trunk_rows import (
     BlockRow,
     TrunkRow,
@@ -39,6 +43,7 @@ from workers.storage.trunk_rows import (
 )
 
 _RECORDS_PER_STEP: Final = 1_000
+_RETRY_INTERVAL_S: Final = 2.0
 _MAX_WARNINGS_PER_READ: Final = 20
 
 ValueT = TypeVar("ValueT")
@@ -56,6 +61,26 @@ class TrunkLoader:
         self._confirmed: set[tuple[bytes, str]] = set()
         self._confirmed_summary = TrunkSummary()
         self._warning_count = 0
+        self._full_read: Iterator[None] | None = None
+        self._full_read_at = 0.0
+
+    def schedule_full_read(self, at: float) -> None:
+        """Abandon a running full read, and start the next one at a monotonic time."""
+        self._full_read, self._full_read_at = None, at
+
+    def continue_full_read(self, now: float) -> bool:
+        """Do one step of a full read, if one is due; return True unless it has ended."""
+        if self._full_read is None and now >= self._full_read_at:
+            self._full_read = self.read_everything()
+            self._full_read_at = now + self._process_context.config.auth.cache_ttl * FULL_READ_INTERVAL_SHARE
+        try:
+            for _ in self._full_read or ():
+                return True
+        except Exception:
+            self.schedule_full_read(now + _RETRY_INTERVAL_S)
+            raise
+        self._full_read = None
+        return False
 
     def read_changed(self, addresses: Sequence[UserAddress]) -> None:
         """Read some users and aliases again."""
@@ -106,8 +131,7 @@ class TrunkLoader:
             [] if row.is_suspended else [*self._parse(aor, row.contacts, parse_fixed_contact, MAX_FIXED_CONTACTS)]
         )
         if addresses or contacts:
-            masks = tuple((each.network.max_prefixlen, each.network.prefixlen) for each in addresses)
-            self._confirm(key, "", TrunkSummary(masks=masks, has_contacts=bool(contacts)))
+            self._confirm(key, "", summarize_user(addresses, contacts))
         self._replace_user(key, aor, addresses, contacts)
 
     def _replace_user(self, key: bytes, aor: str, addresses: list[SourceAddress], contacts: list[str]) -> None:
@@ -115,19 +139,19 @@ class TrunkLoader:
         for address in map(parse_source_address, old_addresses):
             if address not in addresses or old_aor != aor:
                 self._list_owner(address, old_aor, False)
-        is_stored = self._write(key, [[*map(str, addresses)], contacts, aor] if addresses or contacts else None)
+        is_stored = self._write(key, build_user_record(aor, addresses, contacts))
         for address in addresses:
             self._list_owner(address, aor, is_stored)
 
     def _list_owner(self, address: SourceAddress, aor: str, is_listed: bool) -> None:
-        key, entry = build_network_key(address), [address.prefix, aor]
+        key, entry = build_network_key(address), build_network_entry(address, aor)
         others = [each for each in self._records.read(key) or () if each != entry]
         self._write(key, sorted([*others, entry]) if is_listed else others)
 
     def _store_block(self, row: BlockRow) -> None:
         name, domain = row.block
         key = build_block_key(name)
-        self._confirm(key, domain, TrunkSummary(block_lengths=(len(name) - 1,)))
+        self._confirm(key, domain, summarize_block(name))
         self._write(key, (self._records.read(key) or {}) | {domain: row.owner})
 
     def _confirm(self, key: bytes, domain: str, summary: TrunkSummary) -> None:

@@ -5,8 +5,11 @@ All of them survive a restart, so the server can start while the database is unr
 
 from __future__ import annotations
 
+import mmap
+import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
@@ -81,7 +84,25 @@ def _open_user_directory(context: TableSetupContext) -> DirectoryTable | None:
     if not (context.config.needs_storage_process and context.config.storage.sql_urls):
         return None
     capacity = context.config.auth.cache * _DIRECTORY_RECORDS_PER_USER
-    return open_and_resize_table(context, USER_DIRECTORY_FILE, DirectoryTable, capacity)
+    table = open_and_resize_table(context, USER_DIRECTORY_FILE, DirectoryTable, capacity)
+    release_disk_space(table)  # until a policy uses it, which a reload can bring about
+    return table
+
+
+def release_disk_space(table: DirectoryTable) -> None:
+    """Make the record pages of a table a hole in its file if none is in use. No other process may have it open.
+
+    `reserve_disk_space` must then precede the first write, which could otherwise end in SIGBUS.
+    """
+    slabs = table.slabs
+    if all(slabs.page_size_class(page) < 0 for page in range(slabs.page_count)):
+        with suppress(OSError), mmap.mmap(table.arena.descriptor, 0) as file:  # not every file system has holes
+            file.madvise(mmap.MADV_REMOVE, -(-slabs.pages_offset // mmap.PAGESIZE) * mmap.PAGESIZE)
+
+
+def reserve_disk_space(table: DirectoryTable) -> None:
+    """Allocate the whole file of a table; raise OSError if the file system is full."""
+    os.posix_fallocate(table.arena.descriptor, 0, table.file_size_bytes)
 
 
 def _open_trunk_table(context: TableSetupContext) -> DirectoryTable | None:

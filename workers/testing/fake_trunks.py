@@ -11,9 +11,12 @@ from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.auth.trunk_records import (
     SUMMARY_KEY,
     TrunkRecords,
-    TrunkSummary,
     build_block_key,
+    build_network_entry,
     build_network_key,
+    build_user_record,
+    summarize_block,
+    summarize_user,
 )
 from proxy.features.auth.trunk_values import is_number_block, parse_fixed_contact, parse_source_address
 from workers.testing.fake_users import FakeUsers
@@ -45,17 +48,15 @@ class FakeTrunks(TrunkRecords):
         if name not in self._users.passwords:
             self._users.passwords.setdefault(aor, "")
         self._users.pbx_accounts.add(aor)
-        self._records[self.build_user_key(aor.encode())] = [[*map(str, sources)], uris, aor]
+        self._records[self.build_user_key(aor.encode())] = build_user_record(aor, sources, uris)
         for source in sources:
-            self._records.setdefault(build_network_key(source), []).append([source.prefix, aor])
-        block_lengths = []
+            self._records.setdefault(build_network_key(source), []).append(build_network_entry(source, aor))
+        summary = self.read_summary().merge(summarize_user(sources, uris))
         for number in numbers:
             if is_number_block(number):
                 self._records.setdefault(build_block_key(number), {})[domain] = aor
-                block_lengths.append(len(number) - 1)
+                summary = summary.merge(summarize_block(number))
             else:
                 self._users.aliases[f"sip:{number}@{domain}"] = f"sip:{aor}"
-        masks = tuple((each.network.max_prefixlen, each.network.prefixlen) for each in sources)
-        added = TrunkSummary(0.0, masks, tuple(block_lengths), bool(uris))
-        self._records[SUMMARY_KEY] = self.read_summary().merge(added)
+        self._records[SUMMARY_KEY] = summary
         self._feature.refresh()

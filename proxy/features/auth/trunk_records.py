@@ -101,6 +101,27 @@ class TrunkRecords:
         return [owners for key in keys if (owners := self.read(key))]
 
 
+def build_user_record(aor: str, addresses: list[SourceAddress], contacts: list[str]) -> list[Any] | None:
+    """Return a user's record, or None if the user needs none."""
+    return [[*map(str, addresses)], contacts, aor] if addresses or contacts else None
+
+
+def build_network_entry(address: SourceAddress, aor: str) -> list[str]:
+    """Return the item that lists a user in the record of a network."""
+    return [address.prefix, aor]
+
+
+def summarize_user(addresses: list[SourceAddress], contacts: list[str]) -> TrunkSummary:
+    """Return the summary that makes workers look for a user's records."""
+    masks = tuple((each.network.max_prefixlen, each.network.prefixlen) for each in addresses)
+    return TrunkSummary(masks=masks, has_contacts=bool(contacts))
+
+
+def summarize_block(block: str) -> TrunkSummary:
+    """Return the summary that makes workers look for a block such as `+49305552*`."""
+    return TrunkSummary(block_lengths=(len(block) - 1,))
+
+
 def build_network_key(address: SourceAddress) -> bytes:
     """Return the key of the record that lists the users who have a network."""
     network = address.network

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import sqlite3
 import time
@@ -18,6 +19,7 @@ from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_loader import DirectoryLoader
+from workers.tables.users import release_disk_space
 
 ADDRESSES = [(name, domain) for name in ("100", "bob", "Bob", "+49301", "+49302", "4930333") for domain in "abc"]
 FULL_READ_S = 480
@@ -176,3 +178,31 @@ def test_status_warns_of_invalid_settings_for_an_hour_and_of_a_full_directory(no
     node.run(2)
     (warning,) = watch.find_warnings(3_610)
     assert "raise [auth] cache" in warning
+
+
+def test_file_takes_disk_space_only_once_it_is_used(node, tmp_path):
+    def allocated_share():
+        status = (tmp_path / "directory.table").stat()
+        return 512 * status.st_blocks / status.st_size
+
+    publish_directory_demand(node.context, False)
+    node.write(USER_RECORD, "bob", "a", "{}")
+    node.run()
+    assert allocated_share() < 0.2
+    publish_directory_demand(node.context, True)
+    node.run(1)
+    release_disk_space(node.records.table)  # as at the next start
+    assert node.get("bob") == "{}"
+
+
+def test_directory_stays_empty_while_the_disk_is_full(node, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    node.write(USER_RECORD, "bob", "a", "{}")
+    with monkeypatch.context() as patch:
+        patch.setattr("os.posix_fallocate", fail)
+        node.run()
+    assert (node.get("bob"), node.records.table.count) == ("unknown", 0)
+    node.run(1)
+    assert node.get("bob") == "{}"
