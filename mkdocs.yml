@@ -13,6 +13,10 @@ exclude_docs: |
   /sipherd.1
 not_in_nav: |
   /source/
+  /demo.md
+  /growth.md
+  /ha-shared-database.md
+  /multi-tenancy.md
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -49,8 +53,7 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Getting started:
-      - See a failover in one minute: demo.md
-      - Your first call: first-call.md
+      - Your first call, and a failover demo: first-call.md
       - A provider with two nodes: provider.md
       - Subscriber features: service.md
       - Everyday tasks: everyday-tasks.md
@@ -84,8 +87,7 @@ nav:
       - Browser phones with WebRTC: webrtc.md
       - Mobile push notifications: mobile.md
   - Users and data:
-      - Authentication: authentication.md
-      - Multi-tenancy: multi-tenancy.md
+      - Authentication and tenants: authentication.md
       - Provisioning: provisioning.md
       - Settings per user: user-settings.md
       - SQL databases and Redis: storage.md
@@ -102,17 +104,13 @@ nav:
       - Rate limits and flood protection: limits.md
   - High availability:
       - Clustering: cluster.md
-      - Changing the configuration: apply.md
+      - A pair with a virtual IP: ha-virtual-ip.md
       - What survives which failure: ha-failover.md
-      - While a peer is unreachable: ha-split-brain.md
+      - Changing the configuration: apply.md
       - Media relays: ha-media.md
-      - Measurements: ha-measurements.md
-      - Virtual IP: ha-virtual-ip.md
-      - Shared database: ha-shared-database.md
-      - Database per node: ha-database-per-node.md
-      - Two data centres: ha-data-centres.md
+      - Two data centres, several pairs: ha-data-centres.md
       - Anycast: ha-anycast.md
-      - Growing beyond one pair: growth.md
+      - Measurements: ha-measurements.md
   - Migration:
       - Convert the routing script: migrate.md
       - From OpenSIPS: migrate-opensips.md

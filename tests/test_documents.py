@@ -63,11 +63,14 @@ def test_settings_mentioned_in_docs_exist():
         assert key in known[section], f"[{section}] {key}"
 
 
-def test_doc_links_in_sample_configuration_exist():
-    text = (ROOT / "conf" / "sipherd.toml").read_text().replace("\n# ", " ")
-    named = re.findall(r"(docs/\w+\.md)(?:#([\w-]+))?", text)
-    assert len(named) > 10
+def test_pages_named_in_messages_and_shipped_files_exist():
+    sources = [path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
+    shipped = [path for path in ROOT.glob("conf/**/*") if path.is_file()]
+    text = "\n".join(path.read_text(errors="replace") for path in (*sources, *shipped) if path.suffix != ".pyc")
+    named = set(re.findall(r"\b((?:docs|proxy|workers)/[\w/-]+\.md)(?:#([\w-]+))?", text))
+    assert len(named) > 50
     for page, anchor in named:
+        assert (ROOT / page).is_file(), page
         assert not anchor or anchor in anchors(ROOT / page), f"{page}#{anchor}"
 
 

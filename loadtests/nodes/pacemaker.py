@@ -82,7 +82,7 @@ def build_corosync_config(token_ms: int) -> str:
 def build_resources(binary: Path, moves_sipherd: bool) -> str:
     """Return the shipped resource configuration, with the hosts' paths and longer timeouts.
 
-    A cold standby gets the fencing that docs/ha-shared-database.md asks for.
+    A cold standby gets the fencing that docs/ha-virtual-ip.md asks for.
     """
     text = (PROJECT_ROOT / "conf/failover" / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")).read_text()
     server = f"params binary={binary} config=/run/sipherd/sipherd.toml user=root log=/run/sipherd/sipherd.log"

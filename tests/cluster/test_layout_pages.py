@@ -1,4 +1,4 @@
-"""Sets up each layout from its page of the manual, and a second pair from docs/growth.md, and applies a change."""
+"""Sets up each layout from its page of the manual, adds a second pair, and applies a change."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.namespaces import NamespaceNetwork, NamespacesNotPermitted
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
 from loadtests.nodes.tutorial import tutorial_policy
+from loadtests.reliability.layouts.definitions import LAYOUTS, format_toml, read_page_settings
 from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.tutorial_pair import TutorialNode
 from workers.settings.file import load_config
@@ -35,13 +36,25 @@ cd {sources} && exec ip netns exec {prefix}-$(readlink {directory}/$1) {python} 
 """
 
 
-def read_page(name):
-    return (PROJECT_ROOT / "docs" / name).read_text()
+def read_page(link):
+    """Return a page of the manual, or for `PAGE#HEADING` its text from that heading on."""
+    name, _, heading = link.partition("#")
+    text = (PROJECT_ROOT / "docs" / name).read_text()
+    return text[text.index(f"# {heading}") :]
 
 
-def read_toml(name):
-    text = textwrap.dedent(re.search(r"(?s)```toml\n(.*?)```", read_page(name))[1])
-    return re.sub(r"mysql://[^\"]*", "sqlite:///var/users.db", text.replace("/var/lib/sipherd", "var"))
+def localise(config):
+    return re.sub(r"mysql://[^\"]*", "sqlite:///var/users.db", config.replace("/var/lib/sipherd", "var"))
+
+
+def read_toml(link):
+    return localise(textwrap.dedent(re.search(r"(?s)```toml\n(.*?)```", read_page(link))[1]))
+
+
+def read_layout(name):
+    """Return a layout's configuration, which may be that of its page with the additions of a section."""
+    settings = read_page_settings(LAYOUTS[name].page)
+    return localise("".join(f"[{title}]\n{format_toml(section)}" for title, section in settings.items()))
 
 
 def find_commands(name, word):
@@ -134,23 +147,23 @@ def set_up_first_pair(machines, config):
 
 
 @pytest.mark.parametrize(
-    ("page", "addresses"),
-    [("virtual-ip", PAIR), ("database-per-node", PAIR), ("shared-database", PAIR), ("anycast", SITE_B)],
+    ("layout", "addresses"),
+    [("pair", PAIR), ("own-database", PAIR), ("shared-database", PAIR), ("anycast", SITE_B)],
 )
-def test_printed_configuration_serves_both_nodes(create_machines, tmp_path, page, addresses):
-    machines, config = create_machines(addresses), read_toml(f"ha-{page}.md")
-    if page == "shared-database":
+def test_printed_configuration_serves_both_nodes(create_machines, tmp_path, layout, addresses):
+    machines, config = create_machines(addresses), read_layout(layout)
+    if layout == "shared-database":
         config = config.replace("sqlite:///var", f"sqlite:///{tmp_path}")
     set_up_first_pair(machines, config)
-    if page == "shared-database":
+    if layout == "shared-database":
         machines.run(machines.nodes[0], "sipherd db create")
     machines.start(peer_count=1)
     machines.apply_a_change(machines.nodes)
 
 
 def test_cold_standby_needs_no_cluster_link(create_machines, tmp_path):
-    page = "ha-shared-database.md"
-    config = re.sub(r"(?s)\[cluster].*|sharing_tag[^\n]*", "", read_toml(page))
+    page = "ha-virtual-ip.md#Cold standby"
+    config = re.sub(r"(?s)\[cluster].*?(?=\n\[)|sharing_tag[^\n]*", "", read_layout("cold-standby"))
     machines = create_machines(PAIR)
     first, second = machines.nodes
     write_files(first, config.replace("sqlite:///var", f"sqlite:///{tmp_path}"))
@@ -183,7 +196,7 @@ def check_two_pairs(machines, virtual_ips):
 def test_second_data_centre_joins_through_the_first(create_machines):
     machines = create_machines(PAIR + SITE_B)
     set_up_first_pair(machines, read_toml("ha-data-centres.md"))
-    (join,) = find_commands("ha-data-centres.md", "| sipherd")
+    join = find_commands("ha-data-centres.md", "| sipherd")[0]
     machines.run(machines.nodes[2], join), machines.run(machines.nodes[3], join.replace(PAIR[0], SITE_B[0]))
     check_two_pairs(machines, ["10.0.0.10", "10.1.0.10"])
 
@@ -200,8 +213,9 @@ def test_tutorials_pair_grows_by_a_second_one(create_machines):
     machines.run(first, "sipherd db create")
     machines.run(first, find_commands("provider.md", "cluster init")[0])
     machines.run(second, find_commands("provider.md", "| sipherd")[0])
-    first.config_path.write_text(f"{first.config_path.read_text()}\n{read_toml('growth.md')}")
-    for node, command in zip((first, third, fourth), find_commands("growth.md", "sipherd cluster"), strict=False):
+    steps = "ha-data-centres.md#Add a pair"
+    first.config_path.write_text(f"{first.config_path.read_text()}\n{read_toml(steps)}")
+    for node, command in zip((first, third, fourth), find_commands(steps, "sipherd cluster"), strict=False):
         machines.run(node, command)
     check_two_pairs(machines, ["192.0.2.100", "192.0.2.200"])
 

@@ -38,7 +38,7 @@ def adapt_to_pair(text: str, node_id: int) -> tuple[str, list[str]]:
     if home is None or len(tags) != 1 or not all(str(node) in shared["peers"] for node in homes[home]):
         raise SipherdError(
             f"node {node_id} belongs to another pair. That needs one virtual IP per pair, and [[cluster.further]] must "
-            "list its nodes in `peers` and `homes`: see docs/growth.md"
+            "list its nodes in `peers` and `homes`: see docs/ha-data-centres.md#add-a-pair"
         )
     tag_name, old_ip = tags[0]
     new_ip = parse_endpoint(home).host

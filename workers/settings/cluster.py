@@ -267,7 +267,7 @@ class ClusterSettings(ClusterMembershipSettings):
         Field(max_length=64, examples=[True]),
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
-    docs/ha-database-per-node.md#replicating-users-and-gateways. `true` selects all tables of users,
+    docs/ha-virtual-ip.md#replicating-users-and-gateways. `true` selects all tables of users,
     domains, addresses and gateways, and the dial plan. A list replaces those, unless a name starts with `+`:
     `["+customers"]` adds a table to them.
     """

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.nodes.tutorial import insert_route, read_code_blocks, replace_patterns
+from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.nodes.tutorial import insert_route, replace_patterns
 from loadtests.reliability.ledger import setup
 
 Settings = dict[str, Any]
@@ -81,7 +82,7 @@ class Layout:
 
     def build_settings(self, node: int, directory: Path, database_url: str) -> Settings:
         """Return the provider tutorial's settings with those of the layout's page, adapted to a node."""
-        service, page = (tomllib.loads(read_code_blocks("toml", name)[0]) for name in ("provider.md", self.page))
+        service, page = read_page_settings("provider.md"), read_page_settings(self.page)
         del service["tls"], service["listen"]
         own = {
             "node": {"id": node, "secret": service["node"]["secret"], "runtime_dir": str(directory / "var")},
@@ -117,17 +118,18 @@ _NODE_FAULTS: Final = (
     *("relay restart", "relay crash", "relay control cut"),
 )
 _PAIR_FAULTS: Final = (*_NODE_FAULTS, "move", "failback")
+_SHARED_DATABASE: Final = "ha-virtual-ip.md#A shared database"
 LAYOUTS: Final = {
     layout.name: layout
     for layout in (
         Layout("pair", "Virtual IP", "ha-virtual-ip.md", _PAIR_FAULTS),
-        Layout("own-database", "Database per node", "ha-database-per-node.md", _PAIR_FAULTS),
+        Layout("own-database", "Database per node", "ha-virtual-ip.md#A database per node", _PAIR_FAULTS),
         Layout(
-            *("shared-database", "Shared database", "ha-shared-database.md", (*_PAIR_FAULTS, "database outage")),
+            *("shared-database", "Shared database", _SHARED_DATABASE, (*_PAIR_FAULTS, "database outage")),
             has_shared_database=True,
         ),
         Layout(
-            *("cold-standby", "Cold standby", "ha-shared-database.md", _NODE_FAULTS),
+            *("cold-standby", "Cold standby", _SHARED_DATABASE, _NODE_FAULTS),
             has_shared_database=True,
             is_cold=True,
             lost_in_failover={
@@ -170,6 +172,14 @@ def build_policy(layout: Layout) -> str:
         ("    elif request.gateway", _SLOW_POLICY_LINES + r"\g<0>"),
         (r'create_dialog\("Pp"', f'create_dialog({flags}, timeout=int(request.headers.get("{LIFETIME_HEADER}") or 0)'),
     )
+
+
+def read_page_settings(link: str) -> Settings:
+    """Return the first configuration on a page of the manual. `PAGE#HEADING` adds the settings of that section."""
+    page, _, heading = link.partition("#")
+    text = (PROJECT_ROOT / "docs" / page).read_text()
+    parts = (text, text[text.index(f"# {heading}") :])
+    return merge_settings(*(tomllib.loads(part.partition("```toml")[2].partition("```")[0]) for part in parts))
 
 
 def merge_settings(*layers: Mapping[str, Any]) -> Settings:

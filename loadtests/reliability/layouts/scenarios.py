@@ -23,7 +23,7 @@ _PROVISIONING_S: Final = 10.0  # for a row to reach the databases of all nodes
 class Scenario(NamedTuple):
     """A row of the matrix."""
 
-    feature: str  # those of this module are listed in the manual, and several may share one
+    feature: str  # several scenarios may share one
     party_count: int
     state: str  # what the nodes must keep at the checkpoint
     run: Callable[[Case], Awaitable[None]]

@@ -1,4 +1,4 @@
-"""The lease's states and transitions. docs/ha-failover.md shows the same table, and a test compares the two."""
+"""The lease's states and transitions. README.md shows the same table, and a test compares the two."""
 
 from __future__ import annotations
 

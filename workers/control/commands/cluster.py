@@ -47,7 +47,7 @@ class ClusterCommands(CommandGroup):
             "maintenance": "Whether cluster_maintenance keeps this node from taking a lease.",
             "tag": "A sharing tag that has a virtual IP.",
             "address": "That virtual IP.",
-            "lease_state": "This node's state in the table of docs/ha-failover.md#the-lease.",
+            "lease_state": "This node's state of the lease; see proxy/cluster/lease/README.md.",
             "verdict": "Whether this node receives all traffic for it: sole, contested, isolated or standby.",
             "is_served": "False if no node seems to have served it for five seconds.",
             "responses": "The best response that this node's probes get: round trip, link (only ARP) or none.",
