@@ -13,10 +13,6 @@ exclude_docs: |
   /sipherd.1
 not_in_nav: |
   /source/
-  /demo.md
-  /growth.md
-  /ha-shared-database.md
-  /multi-tenancy.md
 validation:
   omitted_files: warn
   absolute_links: warn
