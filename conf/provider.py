@@ -5,7 +5,7 @@ docs/provider.md installs this policy, and docs/service.md describes its feature
 
 import math
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 from urllib.parse import quote, unquote
 
 import phonenumbers
@@ -44,7 +44,9 @@ TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"
 Number = Annotated[str, matching(rf"(\+[1-9][0-9]{{7,14}}|{'|'.join(SHORT_CODES)})?", "+4915112345678")]
 Hours = Annotated[str, matching(f"{TIME}-({TIME}|24:00)", "08:00-18:00")]
 Day = Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
-DAYS: list[Day] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
+DAYS: tuple[Day, ...] = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
+ALL_DAY = "00:00-24:00"
+NumberClass = Literal["national", "mobile", "international", "premium", "satellite"]
 
 
 @sipherd.user_settings
@@ -59,9 +61,9 @@ class Service(BaseModel):
     ring_seconds: int = Field(25, ge=5, le=120)
     do_not_disturb: bool = False
     reject_anonymous: bool = False
-    open_days: list[Day] = DAYS
-    open_hours: Hours = "00:00-24:00"
-    barred: list[Literal["national", "mobile", "international", "premium", "satellite"]] = ["premium", "satellite"]
+    open_days: tuple[Day, ...] = DAYS  # not a list, whose default would be copied for each call
+    open_hours: Hours = ALL_DAY
+    barred: tuple[NumberClass, ...] = ("premium", "satellite")
     call_limit: int = Field(2, ge=0)  # concurrent calls to carriers
     daily_cents: int = Field(2000, ge=0)  # the spending cap
     location: str = Field("", pattern=f"^({'|'.join(EMERGENCY_PREFIXES)})?$")
@@ -170,6 +172,8 @@ def choose_forward(result: sipherd.RelayResult, settings: Service) -> tuple[str,
 
 def is_open(request: sipherd.Request, settings: Service) -> bool:
     """Return True during a user's opening hours, which may run past midnight."""
+    if settings.open_hours == ALL_DAY and settings.open_days == DAYS:
+        return True
     now = request.now(TIME_ZONE)
     time, (start, end) = f"{now:%H:%M}", settings.open_hours.split("-")
     if start >= end > time:  # the hours that began yesterday
@@ -197,7 +201,8 @@ async def call_carrier(request: sipherd.Request, payer: sipherd.User, number: st
     else:
         if price and (dialog := request.dialog):
             dialog.set_variable("price", str(price))
-            dialog.set_timeout(min(dialog.timeout, 60 * (cents_left // price)))
+            if (seconds_left := 60 * (cents_left // price)) < dialog.timeout:
+                dialog.set_timeout(seconds_left)
         request.change_uri(user=number)
         if request.to_uri.user != number and not request.transferred_by:  # a forward keeps the original callee
             request.change_to(user=number)
@@ -290,8 +295,29 @@ def is_message_summary(request: sipherd.Request) -> bool:
 # -- The dial plan -------------------------------------------------------------------------------
 
 
+def compile_ordinary_numbers(country: str) -> re.Pattern[str]:
+    """Return a pattern for a country's own numbers that cannot be premium-rate. Its group has the national number.
+
+    Those need no `phonenumbers`, which takes as long as the rest of a call. With unusual prefixes, nothing matches.
+    """
+    regions = phonenumbers.region_codes_for_country_code(code := phonenumbers.country_code_for_region(country))
+    plans: list[Any] = [phonenumbers.PhoneMetadata.metadata_for_region(region) for region in regions]
+    if any((plan.national_prefix_for_parsing, plan.international_prefix) != ("0", "00") for plan in plans):
+        return re.compile("(?!)")
+    not_premium = "".join(f"(?!{plan.premium_rate.national_number_pattern})" for plan in plans if plan.premium_rate)
+    national = plans[0].general_desc.national_number_pattern
+    return re.compile(rf"(?:\+{code}|0)(?=[1-9].{{4}}){not_premium}({national})", re.ASCII)
+
+
+ORDINARY = compile_ordinary_numbers(COUNTRY)
+PUBLIC_NUMBER = re.compile(r"\+[0-9]{6,15}")
+COUNTRY_PREFIX = f"+{phonenumbers.country_code_for_region(COUNTRY)}"
+
+
 def to_e164(dialled: str, is_from_gateway: bool = False) -> str:
     """Return a number in E.164 format, or "" if it is malformed. Extensions, short codes and names stay as they are."""
+    if ordinary := ORDINARY.fullmatch(dialled):
+        return COUNTRY_PREFIX + ordinary[1]
     digits = re.sub(r"[-.() /]", "", dialled)
     if is_from_gateway and re.fullmatch(r"[1-9][0-9]{6,}", digits):  # some carriers omit the +
         digits = "+" + digits
@@ -310,14 +336,18 @@ def to_e164(dialled: str, is_from_gateway: bool = False) -> str:
 
 def classify(number: str) -> set[str]:
     """Return the classes of a number, for barring and prices. There are none if it is not a public number."""
-    if not re.fullmatch(r"\+[0-9]{6,15}", number):
+    if not PUBLIC_NUMBER.fullmatch(number):
         return {"national"} if number in SHORT_CODES else set()
+    is_foreign = not number.startswith(COUNTRY_PREFIX)
+    classes = {"international" if is_foreign else "mobile" if number.startswith(MOBILE) else "national"}
+    if number.startswith(PREMIUM):
+        classes.add("premium")
+    if ORDINARY.fullmatch(number):
+        return classes
     parsed = phonenumbers.parse(number)
     phonenumbers.truncate_too_long_number(parsed)  # a network ignores extra digits, so they must not hide the class
     region = phonenumbers.region_code_for_country_code(parsed.country_code or 0)
-    is_foreign = parsed.country_code != phonenumbers.country_code_for_region(COUNTRY)
-    classes = {"international" if is_foreign else "mobile" if number.startswith(MOBILE) else "national"}
-    if number.startswith(PREMIUM) or phonenumbers.number_type(parsed) == phonenumbers.PhoneNumberType.PREMIUM_RATE:
+    if phonenumbers.number_type(parsed) == phonenumbers.PhoneNumberType.PREMIUM_RATE:
         classes.add("premium")
     if region == "001" and parsed.country_code != 800:  # a code that belongs to no country, and is not freephone
         classes.add("satellite")

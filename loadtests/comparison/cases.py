@@ -101,6 +101,22 @@ VOIP_PROVIDER_BENCHMARKS: Final = {
         (*_MEDIA_RELAY_OPTIONS, *_CARRIER_CALL_OPTIONS),
         0.9,
     ),
+    "service-phone": BenchmarkCase(
+        "Service: call to a phone",
+        "provider",
+        "service",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_GENERATOR_OPTIONS),
+        0.5,
+    ),
+    "service-carrier": BenchmarkCase(
+        "Service: call to a carrier",
+        "provider",
+        "service",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_GENERATOR_OPTIONS, "-n", NATIONAL_PREFIX),
+        0.5,
+    ),
     "trunk": BenchmarkCase("Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.5),
     "trunk-500": BenchmarkCase(
         "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_GENERATOR_OPTIONS, *_PBX_CALL_OPTIONS), 0.8

@@ -34,8 +34,9 @@ from loadtests.nodes.servers import (
     Sipherd,
     wait_for,
 )
-from loadtests.nodes.setups import settings
+from loadtests.nodes.setups import service_data, settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX, replace_once
+from loadtests.nodes.tutorial import tutorial_policy
 from loadtests.phones.load_generator import TlsLoadGenerator, run_load_generator
 from loadtests.phones.tcp_tls_phones import run_tcp_tls_benchmark
 from workers.storage.setup import create_tables
@@ -63,10 +64,13 @@ class BenchmarkHelperServices:
         self.gateway_address = f"127.0.0.2:{self.load_generator_port + 1}"
         self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
         self.redis_port = 0
+        self.sipherd_database = ""  # if sipherd does not share `database` with Kamailio
         if case.server_setup_variant in ("media", "nat"):
             self.media_relay_address = cleanup.enter_context(Rtpengine(directory)).address
         elif case.server_setup_variant == "sql":
             self._start_database(case.phone_count, directory, cleanup)
+        elif case.server_setup_variant == "service":
+            self._start_user_databases(case.phone_count, directory, cleanup)
         elif case.server_setup_variant == "http":
             self._start_web_service(cleanup)
         elif case.server_setup_variant == "redis":
@@ -89,6 +93,16 @@ class BenchmarkHelperServices:
             "routing",
         )
         self.database = f"mysql://load:{PASSWORD}@127.0.0.1:{server.port}/routing"
+
+    def _start_user_databases(self, user_count: int, directory: Path, cleanup: ExitStack) -> None:
+        server = MariaDb(directory)
+        cleanup.callback(server.stop)
+        server.start()
+        users = [f"{SUBSCRIBER_NUMBER_PREFIX}{number}" for number in range(user_count)]
+        service_data.fill_kamailio_database(server, "kamailio", users)
+        service_data.fill_sipherd_database(server, "sipherd", users, True)
+        self.database = service_data.build_database_url(server, "kamailio")
+        self.sipherd_database = service_data.build_database_url(server, "sipherd")
 
     def _start_redis(self, number_count: int, directory: Path, cleanup: ExitStack) -> None:
         server = RedisServer(directory / "redis")
@@ -254,7 +268,8 @@ class SipherdDeployment(Deployment):
                 "redis": "",
                 "table": f"[tables.calls]\ncapacity = {2 * case.phone_count}\n",
             }[case.server_setup_variant]  # fmt: skip
-        sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
+        url = services.sipherd_database or f"sqlite:///{directory}/sipherd.db"
+        sections += f'[storage]\nurls = ["{url}"]\n'
         if case.server_setup == "trunk":
             return sections + settings.trunk_settings(services.gateway_address, DIALOG_CAPACITY)
         if case.server_setup_variant == "media":
@@ -265,9 +280,10 @@ class SipherdDeployment(Deployment):
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
             sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * case.phone_count}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * case.phone_count}\n"
-        return sections + settings.build_provider_benchmark_toml(
+        sections += settings.build_provider_benchmark_toml(
             services.gateway_address, DIALOG_CAPACITY + case.phone_count, auth
         )
+        return settings.add_spending(sections, case.phone_count) if case.server_setup_variant == "service" else sections
 
     def _write_policy_and_database(self, directory: Path) -> None:
         case, services = self.benchmark_case, self.helper_services
@@ -281,6 +297,8 @@ class SipherdDeployment(Deployment):
             policy = settings.trunk_policy()
             accounts = [(1, ip, 32, f"pbx{n}") for n, ip in enumerate(PBX_ADDRESSES)]
             _insert_rows(directory, "address (grp, ip, mask, context_info)", accounts)
+        elif case.server_setup_variant == "service":
+            policy = tutorial_policy(self.source_root)
         elif case.server_setup == "provider":
             statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
             policy = settings.example_provider_policy_source(

@@ -7,6 +7,7 @@ responds to the worker's database queries, HTTP lookups and rtpengine commands.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import select
@@ -15,11 +16,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.nodes import worker_benchmark
-from loadtests.nodes.servers import PASSWORD
-from loadtests.nodes.setups import settings
+from loadtests.nodes.servers import DOMAIN, PASSWORD
+from loadtests.nodes.setups import service_data, settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX
+from loadtests.nodes.tutorial import tutorial_policy
 from loadtests.nodes.worker_benchmark import SDP, ValgrindInstructionCounter, WorkerBenchmark
 from proxy.dialog.billing.clock_steps import SteadyClock
+from proxy.features.auth.directory_records import STATE_KEY, USER_RECORD
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
 from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
@@ -33,10 +36,13 @@ from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator
+from workers.runtime.user_directory import open_directory_records
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
+from workers.storage.directory_writes import try_write_record
 from workers.tables.runtime_dir import prepare_runtime_dir
 from workers.tables.shared_files import open_shared_tables
+from workers.tables.users import reserve_disk_space
 from workers.testing.policy_kit import credentials
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
@@ -55,8 +61,13 @@ class BenchmarkedCallType(NamedTuple):
     """
 
     dialled_prefix: str
-    server_config_name: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
-    policy_statement: str = ""  # added to the tutorial's policy
+    server_config_name: str = "provider"  # or "service", "trunk", or a source of lookup.py: "sql" or "http"
+    policy_statement: str = ""  # added to the basic provider policy
+
+    @property
+    def has_users(self) -> bool:
+        """True if the callers authenticate by digest."""
+        return self.server_config_name in ("provider", "service")
 
 
 CALL_SCENARIOS_BY_BENCHMARK_NAME: Final = {
@@ -64,6 +75,8 @@ CALL_SCENARIOS_BY_BENCHMARK_NAME: Final = {
     "provider-carrier": BenchmarkedCallType("+4989123"),
     "provider-hidden": BenchmarkedCallType("+4989123", policy_statement="request.hide_topology()"),
     "media": BenchmarkedCallType("+4989123", policy_statement="request.anchor_media()"),
+    "service-phone": BenchmarkedCallType(SUBSCRIBER_NUMBER_PREFIX, "service"),
+    "service-carrier": BenchmarkedCallType("089123", "service"),
     "trunk": BenchmarkedCallType("089123", "trunk"),
     "sql": BenchmarkedCallType("089123", "sql"),
     "http": BenchmarkedCallType("089123", "http"),
@@ -127,7 +140,7 @@ class NodeBenchmark(WorkerBenchmark):
         return self.udp.loop
 
     def _write_config(self, directory: Path, has_media: bool) -> Path:
-        if self.kind.server_config_name == "provider":
+        if self.kind.has_users:
             policy = settings.example_provider_policy_source(self.kind.policy_statement)
             carrier = (
                 _UNUSED_CARRIER_ADDRESS
@@ -135,6 +148,8 @@ class NodeBenchmark(WorkerBenchmark):
                 else self.callee_hostport
             )
             sections = settings.build_provider_benchmark_toml(carrier, DIALOG_CAPACITY, _AUTH_SETTINGS)
+            if self.kind.server_config_name == "service":
+                policy, sections = tutorial_policy(), settings.add_spending(sections, DIALOG_CAPACITY)
         elif self.kind.server_config_name == "trunk":
             policy, sections = (settings.trunk_policy(), settings.trunk_settings(self.callee_hostport, DIALOG_CAPACITY))
         else:
@@ -163,11 +178,25 @@ class NodeBenchmark(WorkerBenchmark):
         for _ in range(10):  # the lists are queried, published and applied in steps
             self.exchange_datagrams([], self.phone_socket)
             self.advance_clocks(1.0)
+        if self.kind.server_config_name == "service":
+            self._fill_directory()
         # From here on, these would run once per wave instead of once per thousands of calls.
         self.worker_event_loop.once_per_second_tasks.clear()
         self.worker_event_loop.timeout_check_callbacks.clear()
         if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX:
             self.register_phones(self.callee_hostport)
+
+    def _fill_directory(self) -> None:
+        """Store the callers and callees as the storage process would. One in five has changed some settings."""
+        records = open_directory_records(self.process_context)
+        assert records is not None
+        reserve_disk_space(records.table)
+        users = [f"{SUBSCRIBER_NUMBER_PREFIX}{i}" for i in range(2 * self.batch_size)]
+        stored = {user: json.dumps(values) for user, values in service_data.choose_settings(users).items()}
+        for user in users:
+            key = records.build_key(USER_RECORD, user, DOMAIN)
+            try_write_record(records.table, key, {DOMAIN: stored.get(user, "")})
+        try_write_record(records.table, STATE_KEY, (self.udp.worker_context.wall, True, records.use_domain))
 
     def register_phones(self, contact_hostport: str) -> None:
         """Register a batch of phones from the callee's socket, with this address in their Contact."""
@@ -195,7 +224,7 @@ class NodeBenchmark(WorkerBenchmark):
         """Send a batch of INVITEs, respond to digest challenges, and return what the callee receives."""
         invites = [self._build_invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
         challenges, received = self.exchange_datagrams(invites, self.phone_socket)
-        if self.kind.server_config_name != "provider":
+        if not self.kind.has_users:
             return received
         retries = []
         for challenge in challenges:

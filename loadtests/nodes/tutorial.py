@@ -20,9 +20,9 @@ def tutorial_config() -> str:
     return read_code_blocks("toml")[0]
 
 
-def tutorial_policy() -> str:
+def tutorial_policy(source_root: Path = _ROOT) -> str:
     """Return the policy that the tutorial installs."""
-    return (_ROOT / "conf" / "provider.py").read_text()
+    return (source_root / "conf" / "provider.py").read_text()
 
 
 def basic_provider_policy() -> str:
@@ -45,7 +45,7 @@ def add_anchoring(policy: str) -> str:
 
 def lift_barring(policy: str) -> str:
     """Return the tutorial's policy without default barring or a spending cap, which would hide a toll fraud."""
-    return replace_patterns(policy, (r'= \["premium", "satellite"\]', "= []"), (r"Field\(2000,", "Field(10**9,"))
+    return replace_patterns(policy, (r'= \("premium", "satellite"\)', "= ()"), (r"Field\(2000,", "Field(10**9,"))
 
 
 def insert_before_routing(policy: str, statements: str) -> str:

@@ -83,6 +83,12 @@ def build_provider_benchmark_toml(carrier_address: str, max_dialogs: int, extra_
     )
 
 
+def add_spending(provider_settings: str, user_count: int) -> str:
+    """Return a provider's settings with the table and the CDR variable that the tutorial's policy needs."""
+    with_price = replace_once(provider_settings, r"^\[dialog\]", '[dialog]\ncdr_variables = ["price"]')
+    return f"{with_price}[tables.spent]\nseconds = 90_000\ncapacity = {2 * user_count}\n"
+
+
 def _dialog_settings(profile: str, capacity: int) -> str:
     return (
         f'[dialog]\nenabled = true\ncapacity = {capacity}\nprofiles = ["{profile}"]\n'

@@ -33,7 +33,8 @@ _PHONES_PER_CPS: Final = 2_000
 
 
 def _create_providers(args: argparse.Namespace, directory: Path) -> list[Provider]:
-    traffic = Traffic(args.phones, args.rate or args.phones / _PHONES_PER_CPS, args.ramp)
+    rate = args.rate or args.phones / _PHONES_PER_CPS
+    traffic = Traffic(args.phones, rate, args.ramp, has_service=not args.basic)
     providers: list[Provider] = []
     if not args.without_sipherd:
         providers.append(SipherdProvider(traffic, directory / "sipherd", PROJECT_ROOT, "sipherd"))
@@ -105,6 +106,7 @@ def main() -> int:
         sipherd=("", "also run the sipherd in this compiled source tree"),
     )
     parser.add_argument("--without-sipherd", action="store_true", help="run only the other servers")
+    parser.add_argument("--basic", action="store_true", help="use the policies without subscriber features")
     parser.add_argument("--one-core", action="store_true", help="give the servers one core, and the rest the others")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped

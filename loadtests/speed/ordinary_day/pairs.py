@@ -44,8 +44,8 @@ class PairProvider(SipherdProvider):
     Both nodes have the virtual IP, 127.0.0.1. The one that starts first holds the lease.
     """
 
-    def __init__(self, traffic: Traffic, directory: Path, number: int, count: int) -> None:
-        super().__init__(traffic, directory, PROJECT_ROOT, f"sipherd, pair {number} of {count}")
+    def __init__(self, traffic: Traffic, directory: Path, number: int, count: int, root: Path = PROJECT_ROOT) -> None:
+        super().__init__(traffic, directory, root, f"sipherd, pair {number} of {count}")
         self._number, self._count, self._key_file = number, count, directory.parent / "cluster.key"
         self.sip_port, self.binding_count = _sip_port(number), count * traffic.phones
         self.user_prefix += str(number)
@@ -55,8 +55,7 @@ class PairProvider(SipherdProvider):
     def _start_servers(self, cleanup: ExitStack) -> None:
         super()._start_servers(cleanup)
         wait_for(lambda: self.holds_lease(self.server))
-        self.database.prepare_empty_database(_STANDBY_DATABASE)
-        self._insert_subscribers(_STANDBY_DATABASE)
+        self._fill_database(_STANDBY_DATABASE)
         self.standby = self._configure_standby()
         cleanup.callback(self.standby.kill_all_processes)
         self.standby.spawn()
@@ -65,7 +64,8 @@ class PairProvider(SipherdProvider):
         self.standby.ctl("cluster_maintenance", status=1)
         for directory in (self.directory, self.standby.directory):
             command = [sys.executable, "-m", "workers", "health", "--watch", "-c", directory / "sipherd.toml"]
-            reporter = cleanup.enter_context(subprocess.Popen(command, cwd=PROJECT_ROOT, stdout=subprocess.DEVNULL))
+            reporter = subprocess.Popen(command, cwd=self._source_root, stdout=subprocess.DEVNULL)
+            cleanup.enter_context(reporter)
             cleanup.callback(reporter.kill)
             self._health_pids.append(reporter.pid)
 
@@ -101,6 +101,7 @@ class PairProvider(SipherdProvider):
         directory, nodes = self.directory / "standby", _list_nodes(self._number)
         directory.mkdir()
         standby, text = Sipherd(directory), (self.directory / "sipherd.toml").read_text()
+        standby.source_root = self._source_root
         advertised = f"=127.0.0.1:{self.sip_port}" if self.can_fail_over else ""
         for name in ("routing.py", "server.crt", "server.key"):
             shutil.copy(self.directory / name, directory)

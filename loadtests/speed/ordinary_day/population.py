@@ -31,6 +31,7 @@ class Traffic:
     calls_per_second: float
     ramp_s: float
     has_tls: bool = True  # False: all phones use UDP
+    has_service: bool = True  # False: the policies have no subscriber features
 
     @property
     def concurrent_calls(self) -> int:

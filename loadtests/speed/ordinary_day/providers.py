@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 import subprocess
@@ -17,16 +16,15 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import find_free_port, unique_loopback_address
 from loadtests.machine.processes import process_tree_pids
 from loadtests.nodes.rtpengine import Rtpengine
-from loadtests.nodes.servers import DOMAIN, PASSWORD, Kamailio, Server, Sipherd
-from loadtests.nodes.setups import settings
-from loadtests.nodes.tutorial import tutorial_config
+from loadtests.nodes.servers import Kamailio, Server, Sipherd
+from loadtests.nodes.setups import service_data, settings
+from loadtests.nodes.tutorial import add_anchoring, basic_provider_policy, tutorial_config, tutorial_policy
 from loadtests.speed.ordinary_day.population import Population, Traffic
 from proxy.storage.modes import WRITE_BACK
 
 _DATABASE: Final = "provider"
 _CALLS_PER_RELAY: Final = 3_200  # a call takes four ports and file descriptors
 _RELAY_OPTIONS: Final = ("--timeout=3600", "--log-level=3")  # the parties send next to no RTP
-_KAMAILIO_SCHEMA_DIR: Final = "usr/share/kamailio/mysql"
 # Arguments: a directory that must be visible in the chroot, the chroot, and the command.
 _CHROOT_SCRIPT: Final = 'mount -t tmpfs none "$1/tmp" && mount --mkdir --bind "$0" "$1$0" && exec chroot "$@"'
 _relay_numbers = count(100)  # the second byte of the address, above those of the phones
@@ -36,7 +34,6 @@ class Provider:
     """A server with everything around it."""
 
     title: str
-    ha1_algorithm_by_column: dict[str, str]
     server: Server
     population: Population
 
@@ -51,7 +48,7 @@ class Provider:
         self.database = MariaDb(
             directory / "db", "--innodb-flush-log-at-trx-commit=0", "--innodb-buffer-pool-size=256M"
         )
-        self.database_url = f"mysql://load:{PASSWORD}@127.0.0.1:{self.database.port}/{_DATABASE}"
+        self.database_url = service_data.build_database_url(self.database, _DATABASE)
         self.relays: list[Rtpengine] = []
         for _ in range(ceil(traffic.concurrent_calls / _CALLS_PER_RELAY)):
             self.add_relay()
@@ -65,8 +62,7 @@ class Provider:
         """Start the database, the relays and the servers."""
         cleanup.callback(self.database.stop)
         self.database.start()
-        self._create_tables()
-        self._insert_subscribers(_DATABASE)
+        self._fill_database(_DATABASE)
         for relay in self.relays:
             cleanup.enter_context(relay)
         generate_certificate(self.directory)
@@ -94,19 +90,10 @@ class Provider:
         """Return the number of bindings in the database."""
         return int(self.database.execute_sql(f"SELECT COUNT(*) FROM location WHERE cseq >= {min_cseq}", _DATABASE))
 
-    def _insert_subscribers(self, database: str) -> None:
-        rows = []
-        for number in range(self.traffic.phones):
-            user = f"{self.user_prefix}{number}"
-            a1 = f"{user}:{DOMAIN}:{PASSWORD}".encode()
-            hashes = (hashlib.new(name, a1).hexdigest() for name in self.ha1_algorithm_by_column.values())
-            rows.append(repr((user, DOMAIN, *hashes)))
-        insert = f"INSERT INTO subscriber (username, domain, {', '.join(self.ha1_algorithm_by_column)}) VALUES"
-        statements = [f"{insert} {','.join(rows[at : at + 10_000])}" for at in range(0, len(rows), 10_000)]
-        statements.append(f"GRANT ALL ON {database}.* TO 'load'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}'")
-        self.database.execute_sql(";\n".join(statements), database)
+    def _list_users(self) -> list[str]:
+        return [f"{self.user_prefix}{number}" for number in range(self.traffic.phones)]
 
-    def _create_tables(self) -> None:
+    def _fill_database(self, database: str) -> None:
         raise NotImplementedError
 
     def _configure_server(self, tcp_port: int) -> Server:
@@ -115,15 +102,18 @@ class Provider:
 
 
 class SipherdProvider(Provider):
-    """The tutorial's settings and the basic policy, with anchoring, write-back to MariaDB and capacities that fit."""
+    """The tutorial's settings and policy, with anchoring, write-back to MariaDB and capacities that fit.
+
+    A version that lacks that policy runs the basic one.
+    """
 
     def __init__(self, traffic: Traffic, directory: Path, source_root: Path, title: str) -> None:
         super().__init__(traffic, directory)
         self.title, self._source_root = title, source_root
-        self.ha1_algorithm_by_column = {"ha1": "md5", "ha1_sha256": "sha256"}
+        self._has_service = traffic.has_service and (source_root / "conf" / "provider.py").exists()
 
-    def _create_tables(self) -> None:
-        self.database.prepare_empty_database(_DATABASE)
+    def _fill_database(self, database: str) -> None:
+        service_data.fill_sipherd_database(self.database, database, self._list_users(), self._has_service)
 
     def _configure_server(self, tcp_port: int) -> Server:
         server = Sipherd(self.directory, self.sip_port)
@@ -131,6 +121,7 @@ class SipherdProvider(Provider):
         phones, calls = self.binding_count * 5 // 4, 2 * self.traffic.concurrent_calls
         text = tutorial_config().replace("203.0.113.2", self.south).replace('"tls.', '"server.')
         for pattern, replacement in {
+            "^capacity = .*": f"capacity = {2 * phones}",  # of the table `spent`
             "^secret = .*": 'secret = "load-and-end-to-end-tests-0001"',
             "^runtime_dir = .*": f'runtime_dir = "{server.runtime_dir}"',
             "^cdr_file = .*": f'cdr_file = "cdr.jsonl"\ncapacity = {calls}',
@@ -146,7 +137,8 @@ class SipherdProvider(Provider):
             text = settings.replace_once(text, pattern, replacement)
         relays = json.dumps([relay.address for relay in self.relays])
         server.config_path.write_text(f"{text}[location]\ncapacity = {phones}\n[media]\nrtpengine = {relays}\n")
-        (self.directory / "routing.py").write_text(settings.example_provider_policy_source("request.anchor_media()"))
+        policy = tutorial_policy(self._source_root) if self._has_service else basic_provider_policy()
+        (self.directory / "routing.py").write_text(add_anchoring(policy))
         return server
 
 
@@ -157,24 +149,21 @@ class KamailioProvider(Provider):
         super().__init__(traffic, directory)
         self._root = Path("/")
         self._command: tuple[str, ...] = (program,)
-        if Path(program, _KAMAILIO_SCHEMA_DIR).is_dir():
+        if Path(program, service_data.KAMAILIO_SCHEMA_DIR).is_dir():
             self._root = Path(program).resolve()
             self._command = ("unshare", "-m", "sh", "-c", _CHROOT_SCRIPT, str(directory), str(self._root), "kamailio")
         version = re.findall(r"\d[\d.]+", subprocess.check_output([*self._command, "-v"], text=True))[0]
         self.title = f"Kamailio {version}"
-        self.ha1_algorithm_by_column = {"ha1": "md5"}
 
-    def _create_tables(self) -> None:
-        self.database.create_database(_DATABASE)
-        for module in ("standard", "auth_db", "usrloc"):
-            schema = self._root / _KAMAILIO_SCHEMA_DIR / f"{module}-create.sql"
-            self.database.execute_sql(schema.read_text(), _DATABASE)
+    def _fill_database(self, database: str) -> None:
+        service_data.fill_kamailio_database(self.database, database, self._list_users(), self._root)
 
     def _configure_server(self, tcp_port: int) -> Server:
         server = Kamailio(self.directory)
         server.command, server.tcp_port = self._command, tcp_port
         server.config_template_path = settings.SETUPS_DIR / "kamailio.cfg"
         server.preprocessor_defines = ("PROVIDER", "MEDIA", "STREAMS", "AUTH_DB", "DAY")
+        server.preprocessor_defines += ("SERVICE",) if self.traffic.has_service else ()
         server.template_substitutions = {
             "DIRECTORY": str(self.directory),
             "DATABASE": self.database_url,

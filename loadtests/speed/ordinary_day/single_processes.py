@@ -17,7 +17,7 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed.ordinary_day.measurement import summarize, take_sample
@@ -31,22 +31,30 @@ _GOAL_CPS: Final = 3_000
 
 def _measure_rate(args: argparse.Namespace, rate: float, directory: Path) -> tuple[dict[str, float], list[str]]:
     """Return the per cent of a core that each of the processes needs on each node, and the run's problems."""
-    provider = PairProvider(Traffic(args.phones, rate, args.ramp), directory / "pair", 1, 1)
+    traffic = Traffic(args.phones, rate, args.ramp)
+    providers = {"": PairProvider(traffic, directory / "pair", 1, 1)}
+    if args.sipherd:
+        providers["other version: "] = PairProvider(traffic, directory / "other", 2, 1, Path(args.sipherd).resolve())
     with ExitStack() as cleanup:
-        reach_steady_state([provider], False, cleanup)
-        first = take_sample(provider)
+        reach_steady_state([*providers.values()], False, cleanup)
+        first = {label: take_sample(provider) for label, provider in providers.items()}
         time.sleep(args.seconds)
-        result = summarize(provider, [first, take_sample(provider)])
+        last = {label: take_sample(provider) for label, provider in providers.items()}
+        results = {label: summarize(provider, [first[label], last[label]]) for label, provider in providers.items()}
+    percentages = {label + name: value for label, each in results.items() for name, value in _sum_by_role(each).items()}
+    return percentages, [label + problem for label, result in results.items() for problem in result["problems"]]
+
+
+def _sum_by_role(result: dict[str, Any]) -> dict[str, float]:
     nodes = {
         "active": {process["title"]: process["cpu_percent"] for process in result["processes"]},
         "standby": result["standby_cpu_percent_by_process"],
     }
-    percentages = {
+    return {
         f"{node} {role}": round(sum(percent for title, percent in by_title.items() if role in title), 2)
         for node, by_title in nodes.items()
         for role in _ROLES
     }
-    return percentages, result["problems"]
 
 
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
@@ -72,5 +80,6 @@ def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonRepo
 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, rates="50,200", phones=100_000, ramp=90.0, seconds=60.0)
+    parser.add_argument("--sipherd", default="", help="also run a pair of the sipherd in this compiled source tree")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
     sys.exit(run_load_test_and_print_report(measure, parser.parse_args()))
