@@ -38,10 +38,11 @@ class PolicyEventHandlers:
         """Start the policy's `on_event` handlers for an event. `message` is the event as JSON, in
         the format in which events are sent to the webhook.
         """
-        for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
+        event = orjson.loads(message)
+        for index, handler in enumerate(self._handlers_by_event.get(event["type"], ())):
             handler_run = PolicyEventHandlerTask(self._worker, handler.__name__)
             # each handler may change its copy
-            handler_run.start_handler_with_argument(handler, orjson.loads(message))
+            handler_run.start_handler_with_argument(handler, orjson.loads(message) if index else event)
 
 
 class PolicyEventHandlerTask(PolicyBackgroundTask):

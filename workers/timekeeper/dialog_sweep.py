@@ -177,9 +177,8 @@ class DialogExpirySweep(DialogSweep):
         """
         assert self._event_history_writer is not None
         webhook = self._event_history_writer.webhook
-        for cdr in map(orjson.loads, lines if webhook.can_accept_events else ()):
-            answered_ms, ended_ms = round((cdr["answer"] or 0) * 1_000), round(cdr["end"] * 1_000)
-            webhook.queue_call_ended(cdr, answered_ms, ended_ms)
+        if webhook.can_accept_events:
+            webhook.queue_ended_calls(lines)
         return webhook.can_accept_events
 
     def _write_cdrs(self, file: CdrFile, lines: list[bytes]) -> bool:

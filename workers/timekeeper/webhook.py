@@ -7,9 +7,10 @@ Events that the policy handles with `on_event` also go to a worker.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import orjson
 
@@ -30,7 +31,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
 from proxy.shm.policy_events import read_subscribed_event_names
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
+from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 from workers.timekeeper.event_files import open_event_file
 
@@ -91,13 +92,15 @@ class WebhookOutboxWriter:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         self._path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+        self._node_id = process_context.config.node.id
         self._next_outbox_open_attempt_at = 0.0
         self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self._file_open_failure_count = 0
         self._rejected_request_events_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
         self._events_handled_by_policy: frozenset[str] = frozenset()
-        self._event_ids_sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
+        self._events_sent_to_policy: OrderedDict[bytes, None] = OrderedDict()  # the oldest first
+        self._policy_events = WorkerMessageBatch(process_context, InternalMessage.POLICY_EVENT)
         # used only without an outbox, which otherwise stores this time
         self._answered_calls_reported_until_ms = 0
 
@@ -176,34 +179,38 @@ class WebhookOutboxWriter:
         data = {name: cdr[name] for name in _CALL_STARTED_FIELDS}
         self._publish_event("call_started", str(cdr["did"]).encode(), at_ms, data)
 
-    def queue_call_ended(self, cdr: CallDetailRecord, answered_ms: int, at_ms: int) -> None:
-        """Queue a `call_ended` event for an answered call, or a `call_failed` event for any other.
+    def queue_ended_calls(self, cdr_lines: list[bytes]) -> None:
+        """Queue a `call_ended` event for each answered call among CDRs in JSON, and `call_failed` for any other.
 
-        If the answer may not have been reported yet, a `call_started` event is queued first.
-        `answered_ms` (0 if unanswered) and `at_ms` are the wall-clock times of the call's answer
-        and end.
+        If an answer may not have been reported yet, a `call_started` event is queued first.
         """
-        name = "call_ended" if cdr["answer"] else "call_failed"
-        # the answer may not have been reported yet
-        is_new = answered_ms > self.call_answered_watermark_ms - MAX_ANSWER_DETECTION_DELAY_MS
-        if answered_ms and is_new and self.is_subscribed_to_event("call_started"):
-            self.queue_call_started(cdr, answered_ms)
-        if self.is_subscribed_to_event(name):
-            self._publish_event(name, str(cdr["did"]).encode(), at_ms, cdr)
+        wanted = set(filter(self.is_subscribed_to_event, _CALL_EVENTS))
+        reported_until_ms = self.call_answered_watermark_ms - MAX_ANSWER_DETECTION_DELAY_MS
+        for line in cdr_lines:
+            cdr = orjson.loads(line)
+            name = "call_ended" if cdr["answer"] else "call_failed"
+            if cdr["answer"] and "call_started" in wanted and round(cdr["answer"] * 1_000) > reported_until_ms:
+                self.queue_call_started(cdr, round(cdr["answer"] * 1_000))
+            if name in wanted:
+                self._add_event(name, cdr["did"].encode(), round(cdr["end"] * 1_000), cdr["call_id"], line.rstrip())
+        self._policy_events.wake_workers()
 
     def _publish_event(self, name: str, identity: bytes, at_ms: int, data: Mapping[str, object]) -> None:
-        event_id = blake2b(name.encode() + b"\0" + identity, digest_size=EVENT_ID_BYTES // 2).hexdigest()
-        node = self._process_context.config.node.id
-        event: dict[str, Any] = {"type": name, "time": ms_to_seconds(at_ms), "node": node, "data": data}
+        self._add_event(name, identity, at_ms, str(data.get("call_id") or data.get("aor") or ""), orjson.dumps(data))
+        self._policy_events.wake_workers()
+
+    def _add_event(self, name: str, identity: bytes, at_ms: int, subject: str, data_json: bytes) -> None:
+        """Queue an event without waking a worker. One worker gets all events of a `subject`, and so in order."""
+        key = name.encode() + b"\0" + identity
+        header = orjson.dumps({"type": name, "time": ms_to_seconds(at_ms), "node": self._node_id})
+        event = b"".join((header[:-1], b',"data":', data_json, b"}"))
         if self.outbox is not None and self._does_webhook_want_event(name):
-            self.outbox.add(event_id.encode(), orjson.dumps(event))
-        if name in self._events_handled_by_policy and event_id not in self._event_ids_sent_to_policy:
-            self._event_ids_sent_to_policy[event_id] = None
-            if len(self._event_ids_sent_to_policy) > _MAX_EVENTS_IN_DUPLICATE_FILTER:
-                del self._event_ids_sent_to_policy[next(iter(self._event_ids_sent_to_policy))]
-            # One worker gets all events of a call or a user, and so gets them in order.
-            key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_worker_owning_call(self._process_context, key, InternalMessage.POLICY_EVENT, orjson.dumps(event))
+            self.outbox.add(blake2b(key, digest_size=EVENT_ID_BYTES // 2).hexdigest().encode(), event)
+        if name in self._events_handled_by_policy and key not in self._events_sent_to_policy:
+            self._events_sent_to_policy[key] = None
+            if len(self._events_sent_to_policy) > _MAX_EVENTS_IN_DUPLICATE_FILTER:
+                self._events_sent_to_policy.popitem(last=False)
+            self._policy_events.add(subject.encode(), event)
 
 
 class AnsweredCallReporter:

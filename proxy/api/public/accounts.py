@@ -35,6 +35,8 @@ class SettingsReader:
 
     def load(self, user: DirectoryEntry) -> BaseModel:
         """Return a user's settings, with defaults in place of invalid values."""
+        if (valid := self.schema.load_if_valid(user.stored_settings)) is not None:
+            return valid
         settings, _, problems = self.schema.load(user.stored_settings)
         if problems:
             self._report(f"{user.name}@{user.domain}", problems)
@@ -98,7 +100,9 @@ async def find_user(runner: PolicyRunner, number: str, domain: str | None) -> Us
     else:
         host = normalize_domain(encode_text(domain))
         tenant = domains.local_domain_for_host(host) or host
-    name = unquote(decode_text(encode_text(number)).partition(";")[0])
+    name = decode_text(encode_text(number)).partition(";")[0]
+    if "%" in name:
+        name = unquote(name)
     entry = await _require_directory(worker).find_owner(name, decode_text(tenant))
     if entry is None:
         return None
@@ -124,6 +128,14 @@ async def with_settings(request: ProxyRequest, authentication: Awaitable[Interna
     except DirectoryUnavailable:
         entry = default if request.is_emergency else None
     return with_account(to_public_user(user), Account(request.worker, entry))
+
+
+def get_with_settings(worker: WorkerContext, user: InternalUser) -> User | None:
+    """Return what `with_settings` would for an authenticated user, or None if that needs a query."""
+    if worker.features.get(SettingsReader) is None:
+        return to_public_user(user)
+    entry = _require_directory(worker).get_user(decode_text(user.name), decode_text(user.domain))
+    return None if entry is None else with_account(to_public_user(user), Account(worker, entry))
 
 
 def _tenant_of(request: ProxyRequest) -> bytes:

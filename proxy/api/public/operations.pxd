@@ -1,5 +1,5 @@
 cimport cython
-from proxy.api.public.values cimport to_public_user
+from proxy.api.public.accounts cimport get_with_settings
 from proxy.api.slots cimport known
 from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.context cimport WorkerContext

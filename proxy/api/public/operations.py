@@ -10,8 +10,7 @@ from typing import Any
 
 import cython
 
-from proxy.api.public.accounts import SettingsReader, with_settings
-from proxy.api.public.values import to_public_user
+from proxy.api.public.accounts import get_with_settings, with_settings
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, create_invite_on_behalf_of_user
@@ -82,9 +81,11 @@ class DigestAuthAwaitable:
             self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
         )
         if user is not NotImplemented:
-            if user is not None and self._wraps_user and self._request.worker.features.get(SettingsReader) is not None:
-                return with_settings(self._request, _as_awaitable(user)).__await__()
-            return known(to_public_user(user) if self._wraps_user else user)
+            if user is None or not self._wraps_user:
+                return known(user)
+            if (public_user := get_with_settings(self._request.worker, user)) is not None:
+                return known(public_user)
+            return with_settings(self._request, _as_awaitable(user)).__await__()
         awaitable = authenticate(self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user)
         return (with_settings(self._request, awaitable) if self._wraps_user else awaitable).__await__()
 

@@ -6,7 +6,7 @@ Lookups read the shared directory. Only until that is filled, or if it has overf
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import orjson
 
@@ -39,12 +39,13 @@ class DirectoryUnavailable(RejectedWithoutDatabase):
         super().__init__("User Database Unavailable", 503, b"Retry-After: 5\r\n")
 
 
-class DirectoryEntry(NamedTuple):
+class DirectoryEntry:
     """A row of the `subscriber` table. Without `[auth] use_domain`, its domain may be empty."""
 
-    name: str
-    domain: str
-    stored_settings: str
+    def __init__(self, name: str, domain: str, stored_settings: str) -> None:
+        self.name = name
+        self.domain = domain
+        self.stored_settings = stored_settings
 
 
 class UserDirectory:
@@ -98,26 +99,30 @@ class UserDirectory:
         """Return the user with an AoR, or None. Raise DirectoryUnavailable if a query fails."""
         return self._select_user(name, domain, await self._read(USER_RECORD, name, domain))
 
+    def get_user(self, name: str, domain: str) -> DirectoryEntry | None:
+        """Return the user with an AoR without waiting; None if the directory lacks that user, or may be outdated."""
+        users = self._get(USER_RECORD, name, domain)
+        return None if users is None else self._select_user(name, domain, users)
+
     def get_alias_owner(self, alias: bytes, host: bytes) -> bytes | None:
         """Return the AoR of an alias's owner without waiting: b"" if it is no alias, and None if that is unknown.
 
         A public number is also an alias in its owner's domain, where a policy looks it up after `find_user`.
         """
-        if self._records is None:
-            return None
         name, domain = alias.decode("utf-8", "replace"), host.decode("utf-8", "replace")
-        owners = self._records.get(ALIAS_RECORD, name, domain, self.worker.wall)
+        owners = self._get(ALIAS_RECORD, name, domain)
         if owners is None:
             return None
-        if domain in owners or not is_public_number(name):
+        if not owners or domain in owners or not is_public_number(name):
             return owners.get(domain, "").encode()
-        return next((owner for owner in owners.values() if owner.endswith(f"@{domain}")), "").encode()
+        in_domain = [owner for owner in owners.values() if owner.endswith(f"@{domain}")]
+        return in_domain[0].encode() if in_domain else b""
 
     async def store_settings(self, user: DirectoryEntry, changes: SettingValues) -> DirectoryEntry:
         """Write changed settings, and return the user as stored. Raise DirectoryUnavailable if that fails."""
         fields: FieldValues = [user.name.encode(), user.domain.encode(), orjson.dumps(changes)]
         rows = await self._query(QueryKind.CHANGE_USER_SETTINGS, fields, USER_SETTINGS_CHANGE_TIMEOUT_SECONDS)
-        return user._replace(stored_settings=(rows[0][0] or b"").decode())
+        return DirectoryEntry(user.name, user.domain, (rows[0][0] or b"").decode())
 
     def _select_user(self, name: str, domain: str, users: ValuesByDomain) -> DirectoryEntry | None:
         if domain not in users and not self._use_domain:
@@ -139,13 +144,14 @@ class UserDirectory:
         if not self._use_domain:
             return sorted(found)[:1]
         domains = self.worker.registrar.rules.domains
-        return sorted(each for each in found if is_public_number(number) and domains.is_local_host(each.encode()))
+        return sorted([each for each in found if is_public_number(number) and domains.is_local_host(each.encode())])
+
+    def _get(self, kind: bytes, name: str, domain: str) -> ValuesByDomain | None:
+        return None if self._records is None else self._records.get(kind, name, domain, self.worker.wall)
 
     async def _read(self, kind: bytes, name: str, domain: str) -> ValuesByDomain:
-        if self._records is not None:
-            values = self._records.get(kind, name, domain, self.worker.wall)
-            if values is not None:
-                return values
+        if (values := self._get(kind, name, domain)) is not None:
+            return values
         self.worker.counters.add(DIRECTORY_DATABASE_LOOKUPS, 1)
         scope = ANY_DOMAIN if is_public_number(name) or not self._use_domain else None
         fields: FieldValues = [kind, name.encode("utf-8", "replace"), domain.encode("utf-8", "replace"), scope]

@@ -9,7 +9,6 @@ payload is a JSON object by domain: of a user's settings as they are stored, or 
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple
 
 import orjson
@@ -19,14 +18,18 @@ from proxy.shm.directory_table import DirectoryTable
 USER_RECORD: Final = b"s"
 ALIAS_RECORD: Final = b"a"
 STATE_KEY: Final = b"@state"
-_PUBLIC_NUMBER: Final = re.compile(r"\+[0-9]+|[0-9]{7,}")
+_MIN_DIGITS_WITHOUT_PLUS: Final = 7
 
 ValuesByDomain = dict[str, str]
 
 
 def is_public_number(name: str) -> bool:
     """Return True if a name is a number that only one tenant can have, unlike an extension or a word."""
-    return _PUBLIC_NUMBER.fullmatch(name) is not None
+    has_plus = name.startswith("+")
+    for character in name[1:] if has_plus else name:
+        if not "0" <= character <= "9":
+            return False
+    return len(name) > 1 if has_plus else len(name) >= _MIN_DIGITS_WITHOUT_PLUS
 
 
 class DirectoryState(NamedTuple):
@@ -45,6 +48,7 @@ class DirectoryRecords:
         self.use_domain = use_domain
         self._max_age_s = max_age_s
         self._state: DirectoryState | None = None
+        self._expires_at = 0.0
         self._state_payload: bytes | None = None  # from which `_state` was decoded
 
     def build_key(self, kind: bytes, name: str, domain: str) -> bytes:
@@ -64,12 +68,13 @@ class DirectoryRecords:
             state = None if payload is None else DirectoryState(*orjson.loads(payload)[:3])
             self._state = state if state is not None and state.use_domain == self.use_domain else None
             self._state_payload = payload
+            self._expires_at = 0 if self._state is None else self._state.read_at + self._max_age_s
         return self._state
 
     def get(self, kind: bytes, name: str, domain: str, now: int) -> ValuesByDomain | None:
         """Return the record for a name, which is empty if nobody has it. Return None if only the database knows."""
         # A writer marks the directory as incomplete before it drops a record, so the state is read last.
         values, state = self.read(self.build_key(kind, name, domain)), self.read_state()
-        if state is None or now >= state.read_at + self._max_age_s:
+        if state is None or now >= self._expires_at:
             return None
         return values if values or state.is_complete else None

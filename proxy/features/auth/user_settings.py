@@ -90,6 +90,17 @@ class SettingsSchema:
         self.model = model
         self.field_names = model.model_fields.keys()
         model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
+        self._validate_json = model.__pydantic_validator__.validate_json
+
+    def load_if_valid(self, stored: str) -> BaseModel | None:
+        """Parse stored settings faster than `load`, or return None if that may find a problem."""
+        try:
+            if stored and not orjson.loads(stored).keys() <= self.field_names:
+                return None
+            settings: BaseModel = self._validate_json(stored or "{}")
+        except Exception:  # noqa: BLE001 - a policy's validator may raise anything
+            return None
+        return settings
 
     def load(self, stored: str | None) -> LoadedSettings:
         """Parse stored settings. A value that the model rejects is replaced by its default, so this never fails."""

@@ -1,0 +1,27 @@
+cimport cython
+from proxy.api.public.values cimport User, decode_text, encode_text, to_public_user, with_account
+from proxy.core.context cimport WorkerContext
+from proxy.core.proxy_request cimport ProxyRequest
+from proxy.core.runner cimport PolicyRunner
+from proxy.core.user cimport User as InternalUser
+from proxy.features.auth.directory cimport DirectoryEntry, UserDirectory
+
+@cython.final
+cdef class SettingsReader:
+    cdef readonly object schema
+    cdef WorkerContext _worker
+    cdef dict _occurrences_by_user
+    cpdef object load(self, DirectoryEntry user)
+
+@cython.final
+cdef class Account:
+    cdef WorkerContext _worker
+    cdef DirectoryEntry _entry
+    cdef object _settings
+    cdef SettingsReader _require_reader(self)
+    cdef DirectoryEntry _require_entry(self)
+
+@cython.locals(entry=DirectoryEntry)
+cpdef User get_with_settings(WorkerContext worker, InternalUser user)
+cdef bytes _tenant_of(ProxyRequest request)
+cdef UserDirectory _require_directory(WorkerContext worker)

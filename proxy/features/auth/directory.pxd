@@ -1,0 +1,21 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.features.auth.directory_records cimport DirectoryRecords, is_public_number
+
+@cython.final
+cdef class DirectoryEntry:
+    cdef readonly str name, domain, stored_settings
+
+@cython.final
+cdef class UserDirectory:
+    cdef readonly WorkerContext worker
+    cdef DirectoryRecords _records
+    cdef object _send_query
+    cdef bint _use_domain
+    cpdef DirectoryEntry get_user(self, str name, str domain)
+    @cython.locals(owners=dict, name=str, domain=str)
+    cpdef bytes get_alias_owner(self, bytes alias, bytes host)
+    cdef DirectoryEntry _select_user(self, str name, str domain, dict users)
+    cdef str _select_domain(self, str number, list candidates)
+    cdef list _list_visible_domains(self, str number, str domain, dict found)
+    cdef dict _get(self, bytes kind, str name, str domain)

@@ -1,0 +1,21 @@
+cimport cython
+from proxy.shm.table cimport SharedHashTable
+
+cdef int _MIN_DIGITS_WITHOUT_PLUS
+
+@cython.locals(has_plus=bint, character=Py_UCS4)
+cpdef bint is_public_number(str name) except -1
+
+@cython.final
+cdef class DirectoryRecords:
+    cdef readonly SharedHashTable table
+    cdef readonly bint use_domain
+    cdef double _max_age_s, _expires_at
+    cdef object _state
+    cdef bytes _state_payload
+    cpdef bytes build_key(self, bytes kind, str name, str domain)
+    cpdef dict read(self, bytes key)
+    @cython.locals(payload=bytes)
+    cpdef object read_state(self)
+    @cython.locals(values=dict)
+    cpdef dict get(self, bytes kind, str name, str domain, long long now)
