@@ -25,6 +25,23 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write CDRs, or its database lacks some ({{ $labels.cause }})."
+      - alert: SipherdCdrCopiesBehind
+        expr: sipherd_cdr_copy_lag_seconds > 30 or rate(sipherd_cdr_copy_failures_total[2m]) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "CDRs are on one disk only. Run `sipherd cdr status` on {{ $labels.instance }} and its peers."
+      - alert: SipherdCdrCopiesIncomplete
+        expr: sipherd_cdr_copy_gaps > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "CDRs may be missing. Run `sipherd cdr status` on {{ $labels.instance }}."
+      - alert: SipherdCdrCopiesFull
+        expr: increase(sipherd_cdr_copies_deleted_early_total[1d]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} deletes CDR copies early. Raise [dialog] cdr_copy_bytes, or lower cdr_copy_days."
       - alert: SipherdProvisioningOutdated
         expr: sipherd_impaired{cause=~"provisioning|gateways"} == 1
         for: 2m

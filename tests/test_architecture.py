@@ -256,6 +256,7 @@ def test_supervisor_imports_no_routing_or_storage(module):
 
 
 PROCESSES = (
+    "archiver",
     "clusterer",
     "control",
     "lookups",
@@ -439,6 +440,8 @@ def test_no_process_imports_another():
             of_it = {each for each in imported if each.startswith(f"{directory}.")}
             seen += len(of_it)
             if process == "storage" and importer.startswith(DATABASE_CLIENTS):
+                continue
+            if process == "archiver" and importer == "workers.cli.cdr_export":  # reads the archiver's files
                 continue
             if importer.startswith("workers.explain."):  # simulates a node inside the command line
                 continue

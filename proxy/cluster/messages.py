@@ -178,6 +178,7 @@ class FrameKind(IntEnum):
     LEASE = 33
     PEER_COMMAND = 50
     PEER_COMMAND_RESULT = 51
+    CDR_COPY = 60  # workers/archiver/exchange.py has the body
 
 
 class HelloMessage(NamedTuple):

@@ -645,6 +645,16 @@ AUTH_ACCEPTED_BY_ADDRESS: Final = declare_counter("sipherd:auth_accepted_by_addr
 """Requests that a user's source address has authenticated in place of a digest."""
 TRUNK_VALUES_IGNORED: Final = declare_counter("sipherd:trunk_values_ignored")
 """Source addresses, fixed contacts and number blocks that were not loaded, because they are invalid or did not fit."""
+CDR_COPY_LAG_SECONDS: Final = declare_counter("sipherd:cdr_copy_lag_seconds")
+"""For how long this node has had CDRs that no peer has confirmed."""
+CDR_COPY_BYTES: Final = declare_counter("sipherd:cdr_copy_bytes")
+"""Size of the CDR copies on this node's disk."""
+CDR_COPY_GAPS: Final = declare_counter("sipherd:cdr_copy_gaps")
+"""Periods for which CDRs may be missing from the copies; `sipherd cdr status` lists them."""
+CDR_COPY_FAILURES: Final = declare_counter("sipherd:cdr_copy_failures")
+"""Failed attempts to read or write CDR copies, also for lack of disk space. They are retried."""
+CDR_COPIES_DELETED_EARLY: Final = declare_counter("sipherd:cdr_copies_deleted_early")
+"""Files of CDR copies that were deleted before `[dialog] cdr_copy_days`, because `cdr_copy_bytes` was reached."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)
@@ -663,6 +673,7 @@ SHM_COLUMNS_OF_GAUGES: Final = frozenset(
         ),
         WEBHOOK_EVENTS_QUEUED,
         CURRENT_WARNINGS,
+        *(CDR_COPY_LAG_SECONDS, CDR_COPY_BYTES, CDR_COPY_GAPS),
         TLS_CERTIFICATES,
     }
 )

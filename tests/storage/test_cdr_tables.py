@@ -16,8 +16,8 @@ from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.support.workers.child_fixtures import without_root_privileges
+from workers.runtime.cdr_follower import CdrFileReader
 from workers.runtime.cdr_journal import CdrFilePosition
-from workers.storage.cdr_reader import CdrFileReader
 from workers.storage.cdr_rows import CdrInserter
 from workers.storage.setup import create_tables
 

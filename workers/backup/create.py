@@ -23,7 +23,7 @@ from workers.backup.databases import (
     is_sqlite_database,
     list_sqlite_files,
 )
-from workers.backup.directory_scan import RUNTIME_DIR_NOTE, STAGING_PREFIX, DirectoryScan
+from workers.backup.directory_scan import CDR_COPIES_NOTE, RUNTIME_DIR_NOTE, STAGING_PREFIX, DirectoryScan
 from workers.backup.libraries import find_library_directory, pack_libraries
 from workers.backup.service_files import find_service_files
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
@@ -79,6 +79,8 @@ class _Snapshot:
     def describe_omissions(self) -> list[str]:
         """Return a line for everything that a restore cannot bring back."""
         left_out, saved = {self._config.node.runtime_dir: RUNTIME_DIR_NOTE} | self._scan.left_out, set(self.sources)
+        if (copies := self._config.dialog.cdr_copy_directory) is not None and copies.exists():
+            left_out[copies] = CDR_COPIES_NOTE
         return [
             *(
                 f"  {os.fsencode(path).decode(errors='replace')}: {reason}"

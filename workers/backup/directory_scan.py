@@ -15,6 +15,7 @@ from workers.system.durable_files import STAGING_SUFFIX
 
 STAGING_PREFIX: Final = ".sipherd-backup-"
 RUNTIME_DIR_NOTE: Final = "its other files, such as caches, the history, and what tasks write there"
+CDR_COPIES_NOTE: Final = "the copies of all nodes' CDRs, which a restored node fetches from its peers"
 _MAX_FILES: Final = 10_000
 _MAX_FILE_BYTES: Final = 1 << 30
 _SHARED_DIRECTORIES: Final = ("/", "/etc", "/opt", "/srv", "/tmp", "/usr/local/etc", "/var/tmp", "~")
@@ -61,6 +62,8 @@ class DirectoryScan:
     def _find_directory_obstacle(self, path: Path) -> str:
         if self._config.node.runtime_dir.exists() and path.samefile(self._config.node.runtime_dir):
             return RUNTIME_DIR_NOTE
+        if path == self._config.dialog.cdr_copy_directory:
+            return CDR_COPIES_NOTE
         if os.path.realpath(path) in map(os.path.expanduser, _SHARED_DIRECTORIES):
             return "its other files, because other programs use this directory too"
         if any(map(path.samefile, path.parents)):

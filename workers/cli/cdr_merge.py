@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Final, TextIO
 
@@ -30,6 +30,10 @@ _SELECT_BY_KEY_AND_RANK_SQL: Final = """
     SELECT DISTINCT call, rank, start_ms, ended, line FROM cdrs ORDER BY call, rank DESC, length(line) DESC, line
 """
 _Row = tuple[str, int, int, float, bytes]  # a `CdrSummary`, the end and the line
+
+
+def _make_row(cdr: CdrFields) -> _Row:
+    return (*summarize_cdr(cdr), float(cdr.get("end") or 0), terminal_safe_json(orjson.dumps(cdr)))
 
 
 class CdrMerger:
@@ -52,27 +56,36 @@ class CdrMerger:
 
     def merge(self, files: list[str]) -> Iterator[bytes]:
         """Yield one line per call, ordered by the time at which the calls ended."""
-        try:
-            yield from self._sort(files)
-        except sqlite3.Error as error:
-            raise SipherdError(f"cannot sort the CDRs in a temporary file: {error}") from None
-
-    def _sort(self, files: list[str]) -> Iterator[bytes]:
-        with closing(sqlite3.connect("")) as database:
-            database.execute("PRAGMA journal_mode = OFF")
-            database.execute("CREATE TABLE cdrs (call, rank, start_ms, ended, line)")
-            database.execute("CREATE TABLE best (ended, call, line)")
-            for name in files:
-                database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?, ?)", self._read_rows(name))
-            best_rows = self._drop_superseded(database.execute(_SELECT_BY_KEY_AND_RANK_SQL))
-            calls = database.executemany("INSERT INTO best VALUES (?, ?, ?)", best_rows).rowcount
-            database.execute("DROP TABLE cdrs")
-            for (line,) in database.execute("SELECT line FROM best ORDER BY ended, call, line"):
-                yield line + b"\n"
+        calls = 0
+        for _, line in self._sort(chain.from_iterable(map(self._read_rows, files))):
+            calls += 1
+            yield line
         superseded = self._superseded_count
         duplicates = self._input_cdr_count - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
         print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
+
+    def merge_period(self, files: list[str], cdrs: Iterable[CdrFields], from_ms: int, to_ms: int) -> Iterator[bytes]:
+        """Merge files and further CDRs. Yield the lines that end at `from_ms` or later, and before `to_ms`."""
+        for ended, line in self._sort(chain(*map(self._read_rows, files), map(_make_row, cdrs))):
+            if from_ms <= round(ended * 1_000) < to_ms:
+                yield line
+
+    def _sort(self, rows: Iterable[_Row]) -> Iterator[tuple[float, bytes]]:
+        """Yield the end and the line of each call's best CDR, in the order of the ends."""
+        try:
+            with closing(sqlite3.connect("")) as database:
+                database.execute("PRAGMA journal_mode = OFF")
+                database.execute("CREATE TABLE cdrs (call, rank, start_ms, ended, line)")
+                database.execute("CREATE TABLE best (ended, call, line)")
+                database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?, ?)", rows)
+                best_rows = self._drop_superseded(database.execute(_SELECT_BY_KEY_AND_RANK_SQL))
+                database.executemany("INSERT INTO best VALUES (?, ?, ?)", best_rows)
+                database.execute("DROP TABLE cdrs")
+                for ended, line in database.execute("SELECT ended, line FROM best ORDER BY ended, call, line"):
+                    yield ended, line + b"\n"
+        except sqlite3.Error as error:
+            raise SipherdError(f"cannot sort the CDRs in a temporary file: {error}") from None
 
     def _drop_superseded(self, rows: Iterable[_Row]) -> Iterator[tuple[float, str, bytes]]:
         """Yield the best CDR of each call, from rows that are ordered by key and then by descending rank."""
@@ -91,13 +104,13 @@ class CdrMerger:
             with open(os.dup(0) if name == _STANDARD_INPUT else name, "rb") as file:
                 for cdr in CdrReader(file, self._encoding, report):
                     try:
-                        line = terminal_safe_json(orjson.dumps(cdr))
+                        row = _make_row(cdr)
                     except orjson.JSONEncodeError as error:
                         report(UnreadableCdrLine(0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA))
                         continue
                     self._input_cdr_count += 1
                     self._on_cdr(cdr)
-                    yield (*summarize_cdr(cdr), float(cdr.get("end") or 0), line)
+                    yield row
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
 

@@ -13,10 +13,10 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
 from workers.cli.cdr_merge import CdrMerger
+from workers.runtime.cdr_follower import CDRS_PER_BATCH
 from workers.runtime.cdr_journal import CdrFilePosition
 from workers.storage.cdr_index import DuplicateCheck
 from workers.storage.cdr_progress import CdrProgress, describe_gaps
-from workers.storage.cdr_reader import CDRS_PER_SQL_TRANSACTION
 from workers.storage.cdr_rows import CdrInserter
 from workers.storage.setup import open_database, report_database_errors
 
@@ -91,7 +91,7 @@ def replay_files(files: list[str], encoding: str | None, url_by_name: dict[str, 
 
         merger = CdrMerger(encoding, sys.stderr, on_cdr_read)
         cdrs, is_complete = map(orjson.loads, merger.merge(files)), True
-        while batch := list(islice(cdrs, CDRS_PER_SQL_TRANSACTION)):
+        while batch := list(islice(cdrs, CDRS_PER_BATCH)):
             valid = list(filter(_has_valid_fields, batch))
             is_complete &= len(valid) == len(batch)
             for replay in replays:

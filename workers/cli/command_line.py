@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.errors import SipherdError
 from workers.cli import quick_commands
+from workers.cli.cdr_subcommands import CDR_SUBCOMMANDS
 from workers.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
 from workers.cli.subcommands import CONFIG_ARGUMENT, SIP_USER_ARGUMENT, Subcommand, add_subcommand, declare_argument
 from workers.cli.user_subcommands import (
@@ -37,7 +38,7 @@ _HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that
 _COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
     "db": "Manage databases and users.",
-    "cdr": "Process CDR files.",
+    "cdr": "Export CDRs, and process CDR files.",
     "cluster": "Set up and operate a pair of nodes with a virtual IP.",
     "user": "List, add, show and change customers' accounts.",
 }
@@ -648,6 +649,9 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
             print(f"database {number}: {message}.")
         message_count += len(messages)
     return message_count
+
+
+COMMANDS.extend(CDR_SUBCOMMANDS)
 
 
 @register_subcommand(

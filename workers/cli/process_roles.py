@@ -47,6 +47,8 @@ def build_child_process_specs(config: Config) -> list[ChildProcessSpec]:
                 shared_imports=("asyncio",),
             )
         )
+    if config.keeps_cdr_copies:
+        optional_specs.append(ChildProcessSpec("archiver", "workers.archiver.process", shutdown_grace_s=grace_s))
     if stream_endpoints(config):
         optional_specs.append(
             ChildProcessSpec(

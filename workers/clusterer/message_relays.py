@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
@@ -14,16 +15,25 @@ from proxy.shm.history_codec import split_events
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
+from workers.runtime.archiver_link import NO_CDRS_MESSAGE, send_to_archiver
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.storage_client import mailbox_for_storage_queries
 
 _PROVISIONED_ROWS_MESSAGE_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
+_CDR_COPY_MESSAGE_PREFIX: Final = bytes((InternalMessage.CDR_COPY,))
 BROADCAST_NODE_ID: Final = 0
 _HISTORY_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
 _HISTORY_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT_BATCH,))
 MAX_QUEUED_HISTORY_EVENTS: Final = 10_000
 # events sent per call, because a socket drops what exceeds its queue
 _HISTORY_EVENTS_PER_BATCH: Final = 100
+
+
+def _send_to_peers(topology: ClusterTopology, node: int, kind: FrameKind, body: bytes) -> None:
+    """Send a frame to one reachable peer, or to all if `node` is `BROADCAST_NODE_ID`."""
+    for cluster, link in links_to_reachable_peers(topology.clusters.values()):
+        if node in (BROADCAST_NODE_ID, link.peer_node_id):
+            cluster.outbox.send_frame(link, kind, 0, body)
 
 
 class DatabaseSyncRelay:
@@ -59,10 +69,32 @@ class DatabaseSyncRelay:
         """
         if message[:1] != _PROVISIONED_ROWS_MESSAGE_PREFIX:
             return False
-        node, body = int.from_bytes(message[1:3], "little"), message[3:]
-        for cluster, link in links_to_reachable_peers(self._topology.clusters.values()):
-            if node in (BROADCAST_NODE_ID, link.peer_node_id):
-                cluster.outbox.send_frame(link, FrameKind.PROVISIONED_ROWS, 0, body)
+        _send_to_peers(self._topology, int.from_bytes(message[1:3], "little"), FrameKind.PROVISIONED_ROWS, message[3:])
+        return True
+
+
+class CdrCopyRelay:
+    """Relays messages between the archivers of the nodes, which repeat what is lost."""
+
+    def __init__(self, topology: ClusterTopology) -> None:
+        self._topology = topology
+        topology.cluster_created_callbacks.append(
+            lambda cluster: cluster.register_frame_handler(FrameKind.CDR_COPY, self._on_frame)
+        )
+
+    def _on_frame(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
+        config = self._topology.process_context.config
+        if config.keeps_cdr_copies:
+            with suppress(OSError):
+                send_to_archiver(config.node.runtime_dir, link.peer_node_id, frame.body)
+        elif not config.dialog.writes_cdr_file and frame.body != NO_CDRS_MESSAGE:
+            _send_to_peers(self._topology, link.peer_node_id, FrameKind.CDR_COPY, NO_CDRS_MESSAGE)
+
+    def send(self, message: bytes) -> bool:
+        """Send the archiver's message to one peer or to all. Return False if `message` is of another kind."""
+        if message[:1] != _CDR_COPY_MESSAGE_PREFIX:
+            return False
+        _send_to_peers(self._topology, int.from_bytes(message[1:3], "little"), FrameKind.CDR_COPY, message[3:])
         return True
 
 

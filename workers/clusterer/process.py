@@ -20,7 +20,7 @@ from workers.clusterer.counts import CallAndRateCountReplicator
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
 from workers.clusterer.dialog_peers import DialogSyncStatusPublisher
-from workers.clusterer.message_relays import DatabaseSyncRelay, HistoryEventForwarder
+from workers.clusterer.message_relays import CdrCopyRelay, DatabaseSyncRelay, HistoryEventForwarder
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.peer_commands import PeerCommandRelay
@@ -69,6 +69,7 @@ class ClustererProcess:
         )
         self.relay_for_provisioning_messages = DatabaseSyncRelay(self.cluster_topology)
         self.relay_for_history_events = HistoryEventForwarder(self.cluster_topology)
+        self.relay_for_cdr_copies = CdrCopyRelay(self.cluster_topology)
         self.credential_invalidator = CredentialCacheInvalidator(self.cluster_topology)
         self.peer_commands = PeerCommandRelay(self.cluster_topology)
         self.publisher_of_dialog_sync_state = DialogSyncStatusPublisher(self.cluster_topology)
@@ -363,6 +364,7 @@ class ClustererProcess:
         handlers = (
             self.relay_for_provisioning_messages.send,
             self.relay_for_history_events.send,
+            self.relay_for_cdr_copies.send,
             self.credential_invalidator.send,
             self.peer_commands.send,
             self.node_list_loader.on_query_result,

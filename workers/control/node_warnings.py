@@ -15,7 +15,7 @@ from proxy.features.gateways.registration import (
     STATE_WRONG_CREDENTIALS,
 )
 from proxy.features.media.relay_audio import is_suspected_row
-from proxy.limits.counters import INVALID_USER_SETTINGS
+from proxy.limits.counters import CDR_COPY_GAPS, CDR_COPY_LAG_SECONDS, INVALID_USER_SETTINGS
 from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import STATUS_KEY_FOR_HOMES
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 _STREAMS_UPGRADE_S: Final = 30.0  # an upgrade replaces the streams processes after the control process
 _INVALID_SETTINGS_WARNING_S: Final = 3_600.0
+_MAX_CDR_COPY_LAG_S: Final = 30
 _REMEDY_BY_REGISTRATION_STATE: Final = {
     STATE_REGISTER_TIMEOUT: "it does not respond; check uri and the firewall",
     STATE_WRONG_CREDENTIALS: "it rejects username or password",
@@ -113,6 +114,14 @@ def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Itera
     own = table.read_row(context.process_table_row)
     if versions and own.program_version not in versions and now - own.started_at > _STREAMS_UPGRADE_S:
         yield 'the streams process still runs the previous version: see "streams process not upgraded" in the log'
+
+
+def cdr_copy_warnings(context: ChildProcessContext) -> Iterator[str]:
+    """Yield a warning if CDRs have no copy on a peer, and one if the copies have a gap."""
+    if context.tables.process_table.counter_total(CDR_COPY_LAG_SECONDS) > _MAX_CDR_COPY_LAG_S:
+        yield "CDRs are on this node only, because no peer has confirmed their copies: run `sipherd cdr status` on each"
+    if context.tables.process_table.counter_total(CDR_COPY_GAPS):
+        yield "the CDR copies have a gap: run `sipherd cdr status`"
 
 
 def failover_warnings(context: ChildProcessContext) -> list[str]:

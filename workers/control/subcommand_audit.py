@@ -15,6 +15,7 @@ AUDITED_SUBCOMMANDS: Final = frozenset(
         "reload",
         "stop",
         "upgrade",
+        "cdr forget-gaps",
         "cdr replay",
         "db create",
         "db upgrade",

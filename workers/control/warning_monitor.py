@@ -17,6 +17,7 @@ from proxy.limits import counters
 from workers.control.node_warnings import (
     TrunkRegistrationWatch,
     UserDirectoryWatch,
+    cdr_copy_warnings,
     failover_warnings,
     media_relay_warnings,
     outdated_streams_warnings,
@@ -66,7 +67,7 @@ class WarningMonitor:
     def warnings(self) -> list[str]:
         """The warnings of the latest check."""
         policy_warnings = self._policy_warnings if self._is_policy_checked else []
-        node_warnings = failover_warnings(self._context) + self._node_warnings
+        node_warnings = [*failover_warnings(self._context), *cdr_copy_warnings(self._context), *self._node_warnings]
         return without_ignored(self._context.config, node_warnings + self._certificate_warnings + policy_warnings)
 
     async def run(self, runner: ForkedProcessRunner) -> None:

@@ -1,4 +1,4 @@
-"""The list of the CDR files that this node has written, by which a gap in a database's CDR tables is detected."""
+"""The list of the CDR files that this node has written, by which a gap in the CDR tables or copies is detected."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.dialog.billing.duplicate_cdrs import parse_cdr_line
+from workers.system.rotated_files import list_recent_rotated_files
 
 CDR_JOURNAL_FILE: Final = "cdr-files.list"
 MAX_JOURNAL_ENTRIES: Final = 2_000
 _ENTRY: Final = struct.Struct("<64sQQ")
+# The first entry of a list that is older than all CDR files. Readers skip an entry without a dialog ID.
+_START_MARK: Final = _ENTRY.pack(b"", 1, 0)
 
 
 class CdrFilePosition(NamedTuple):
@@ -37,6 +40,19 @@ def read_journal(path: Path) -> list[CdrFilePosition]:
         return []
     entries = _ENTRY.iter_unpack(data[: len(data) - len(data) % _ENTRY.size])
     return [CdrFilePosition(did.rstrip(b"\0").decode(errors="replace"), *rest) for did, *rest in entries if did[0]]
+
+
+def start_journal(path: Path, cdr_file: Path) -> None:
+    """Create the list if the node has neither one nor any CDRs, and mark it as complete. May raise OSError."""
+    files = list_recent_rotated_files(cdr_file)
+    if not path.exists() and not any(file.is_file() and file.stat().st_size for file in files):
+        path.touch(0o640)
+        path.write_bytes(_START_MARK)
+
+
+def lists_all_files(path: Path) -> bool:
+    """Return True if the node has written no CDR file before the first one in the list."""
+    return path.exists() and path.read_bytes().startswith(_START_MARK)
 
 
 def record_file_end(path: Path, end: CdrFilePosition) -> None:

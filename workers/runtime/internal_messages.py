@@ -48,6 +48,7 @@ class InternalMessage(enum.IntEnum):
     RELOAD_CACHED_TABLE = 4  # reload a list from the database; payload: its number
     CLUSTER_COMMAND = 6  # operator command for the clusterer, as JSON
     PEER_COMMAND = 61  # a management command for the other nodes (workers/runtime/peer_commands.py)
+    CDR_COPY = 80  # from the archiver, for one node or all (workers/archiver/exchange.py)
     REQUEST_SEND_FAILED = 9  # a request whose connection was closed or never established
     PROBE_GATEWAY = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
     REGISTER_TRUNK = 13  # register with a carrier, as JSON (11 was this without credentials)

@@ -100,6 +100,11 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
             credentials
             lamps_show_callers options_ping_interval reinvite_ping_interval race_condition_timeout db_mode
             db_update_period hash_size cdr_file cdr_tables cdr_variables profiles profiles_no_value reconnect_grace""",
+        Requirement(
+            "[dialog] enabled = true and cdr_file", lambda _, own: own.writes_cdr_file
+        ): "cdr_copies cdr_copy_days cdr_copy_bytes",
+        _CLUSTER: "cdr_copies cdr_copy_days cdr_copy_bytes",
+        _sibling("cdr_copies"): "cdr_copy_days cdr_copy_bytes",
         Requirement('db_mode = "delayed"', lambda _, own: own.db_mode == DIALOG_MODE_DELAYED): "db_update_period",
     },
     GATEWAY_SET: {

@@ -143,6 +143,11 @@ class Config(SettingsSection):
         needs_database = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
         return has_urls or needs_database or bool(self.control.api_tokens) or self.storage.mode != NO_DB
 
+    @property
+    def keeps_cdr_copies(self) -> bool:
+        """True if this node exchanges copies of the CDRs with its peers."""
+        return self.cluster.is_clustering_enabled and self.dialog.writes_cdr_file and self.dialog.cdr_copies
+
     def replicated_data_kinds(self, cluster_settings: ClusterMembershipSettings) -> frozenset[str]:
         """Return the kinds of data that one cluster replicates, such as "location" and "dialogs".
 

@@ -1,6 +1,7 @@
 """The `[storage]` and `[dialog]` sections: databases and dialog tracking."""
 
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, StrictBool, StrictStr, model_validator
@@ -233,6 +234,15 @@ class DialogSettings(SettingsSection):
     cdr_file: Annotated[FilePath | None, Field(examples=["/var/lib/sipherd/cdr.jsonl"])] = None
     """CDR file, which gets one JSON line per ended call; see docs/billing.md#cdr-fields."""
 
+    cdr_copies: StrictBool = True
+    """In a cluster, keep a copy of every node's CDRs on every node; see docs/billing.md#copies-on-every-node."""
+
+    cdr_copy_days: Annotated[WholeNumber, Field(ge=1, le=3_650), RELOADABLE] = 100
+    """Days after which a copy is deleted. The server never deletes a CDR file."""
+
+    cdr_copy_bytes: Annotated[SizeInBytes, Field(ge=1 << 20, le=1 << 40), RELOADABLE] = 1 << 32
+    """Disk space for the compressed copies of all nodes. When it is full, the oldest are deleted."""
+
     cdr_tables: StrictBool = False
     """Also write CDRs to the table `acc` or `missed_calls` of each database in `[storage]`."""
 
@@ -255,6 +265,16 @@ class DialogSettings(SettingsSection):
         if self.cdr_tables and self.cdr_file is None:
             raise ValueError("cdr_tables needs cdr_file, from which the tables are filled")
         return self
+
+    @property
+    def writes_cdr_file(self) -> bool:
+        """True if CDRs are written to a file."""
+        return self.enabled and self.cdr_file is not None
+
+    @property
+    def cdr_copy_directory(self) -> Path | None:
+        """The directory of the CDR copies. No pattern for the CDR file and its rotated files matches its name."""
+        return None if self.cdr_file is None else self.cdr_file.with_name(f"copies-of-{self.cdr_file.stem}")
 
     @property
     def is_stored_in_database(self) -> bool:

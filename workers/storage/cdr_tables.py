@@ -18,11 +18,11 @@ from typing import Final
 from sqlalchemy import Connection, inspect
 
 from proxy.storage import schema
+from workers.runtime.cdr_follower import CdrFileReader, read_file_signature
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, find_skipped_files, read_journal
 from workers.runtime.child import ChildProcessContext
 from workers.storage.cdr_index import CDR_INDEX_RETENTION_S, DuplicateCheck
 from workers.storage.cdr_progress import CdrProgress, describe_gaps
-from workers.storage.cdr_reader import CdrFileReader
 from workers.storage.cdr_rows import CdrInserter
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
@@ -32,16 +32,6 @@ _CDR_FILE_POLL_INTERVAL_S: Final = 1.0
 _REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
 # without new CDRs; finds a database that was restored, and gaps that were filled
 _POSITION_CHECK_INTERVAL_S: Final = 10.0
-
-
-def _file_stat_signature(path: Path) -> tuple[int, int, int]:
-    """Return a value that changes when a CDR is appended or the CDR file is rotated.
-
-    After a rotation, the file is missing until the next CDR is written. The directory's status is
-    used during that time, because the rotated file may still contain CDRs that have not been read.
-    """
-    status = (path if path.exists() else path.parent).stat()
-    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 class CdrCopier:
@@ -98,7 +88,7 @@ class CdrTableWriter:
             for database in databases
             if self._cdr_file_path
         }
-        # the `_file_stat_signature` when each database last caught up, and when to check it anyway
+        # the `read_file_signature` when each database last caught up, and when to check it anyway
         self._caught_up: dict[Database, tuple[tuple[int, int, int], float]] = {}
         # why a database has not taken the latest CDRs
         self.write_error_by_database: dict[Database, str] = {}
@@ -133,7 +123,7 @@ class CdrTableWriter:
                 continue
             self._next_copy_at_by_database[database] = now + _CDR_FILE_POLL_INTERVAL_S
             try:
-                state = _file_stat_signature(self._cdr_file_path)
+                state = read_file_signature(self._cdr_file_path)
                 known_state, check_at = self._caught_up.get(database, (None, 0.0))
                 if state == known_state and now < check_at:
                     continue

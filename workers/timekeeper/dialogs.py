@@ -4,6 +4,7 @@ cleaning up dialog profiles. It runs in the timekeeper process.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from proxy.dialog.billing.clock_steps import SteadyClock
@@ -12,9 +13,10 @@ from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_deletions_watermark
 from proxy.versions.hlc import HybridClock
-from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
+from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_settings_from_config
+from workers.settings.sections import Config
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.clock_step_check import ClockStepCheck
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
@@ -33,6 +35,16 @@ _FAST_PROFILE_SWEEP_S: Final = 60.0
 _REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
 
 
+def _create_cdr_file(config: Config) -> CdrFile | None:
+    """Return the CDR file, if any. Its journal is always kept, because a single node may join a cluster later."""
+    if config.dialog.cdr_file is None:
+        return None
+    journal = config.node.runtime_dir / CDR_JOURNAL_FILE
+    with suppress(OSError):  # the first CDR creates it too
+        start_journal(journal, config.dialog.cdr_file)
+    return CdrFile(config.dialog.cdr_file, journal)
+
+
 class DialogMaintenance:
     """Runs the timekeeper's periodic work on dialogs.
 
@@ -45,11 +57,7 @@ class DialogMaintenance:
         self._dialog_tracker = create_dialog_tracker(process_context, HybridClock())
         self._expiry_sweep: DialogExpirySweep | None = None
         if self._dialog_tracker is not None:
-            path = process_context.config.dialog.cdr_file
-            journal = process_context.config.node.runtime_dir / CDR_JOURNAL_FILE
-            file = (
-                None if path is None else CdrFile(path, journal if process_context.config.dialog.cdr_tables else None)
-            )
+            file = _create_cdr_file(process_context.config)
             variables = process_context.config.dialog.cdr_variables
             self._expiry_sweep = DialogExpirySweep(process_context, self._dialog_tracker, file, variables, history)
         self._answered_call_reporter: AnsweredCallReporter | None = None

@@ -56,7 +56,8 @@ def test_gauges_are_exactly_the_per_process_current_values():
     gauges = {
         name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items() if column in counters.SHM_COLUMNS_OF_GAUGES
     }
-    assert gauges == loads | others
+    cdr_copies = {f"sipherd:cdr_copy_{name}" for name in ("lag_seconds", "bytes", "gaps")}
+    assert gauges == loads | cdr_copies | others
 
 
 def test_status_classes_map_to_their_columns():

@@ -130,6 +130,8 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
 TESTED_ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
     ("auth", "algorithm_order"): "test_algorithm_choice.py",
     ("auth", "udp_refer_users"): "test_known_transferor.py",
+    ("dialog", "cdr_copy_bytes"): "test_cdr_copies.py",
+    ("dialog", "cdr_copy_days"): "test_cdr_copies.py",
     ("dialog", "lamps_show_callers"): "the notifier",
     ("dialog", "race_condition_timeout"): "the timekeeper",
     ("dialog", "renegotiate"): "control, which transfers calls",

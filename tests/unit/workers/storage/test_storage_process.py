@@ -59,6 +59,7 @@ from tests.support.storage.key_value_store import MemoryStore, Server
 from tests.support.storage.opensips_dialogs import opensips_row
 from tests.support.storage.sqlite_database import lose_connection, phone
 from tests.support.workers.changed_settings import with_setting
+from workers.runtime import cdr_follower
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
@@ -69,7 +70,6 @@ from workers.settings.phones import RegistrarSettings
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.storage import (
-    cdr_reader,
     database_set,
     dialog_mirror,
     policy_sql_pool,
@@ -1161,7 +1161,7 @@ def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
 
 
 def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(storage, records, monkeypatch, lines):
-    monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
+    monkeypatch.setattr(cdr_follower, "CDRS_PER_BATCH", 2)
     for number in range(4):
         end_call(records, number)
     whole = records.read_bytes()
@@ -1191,7 +1191,7 @@ def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
 
 
 def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, records, monkeypatch):
-    monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
+    monkeypatch.setattr(cdr_follower, "CDRS_PER_BATCH", 2)
     end_call(records, 1), storage.advance()
     with records.open("a") as opened:
         opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
@@ -1248,7 +1248,7 @@ def test_old_cdr_file_is_never_read_twice(storage, records):
 
 
 def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch):
-    monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
+    monkeypatch.setattr(cdr_follower, "CDRS_PER_BATCH", 2)
     detail = {"start": 86_400, "answer": None, "end": 86_407, "duration": 0, "code": 486}
     detail |= {"caller_tag": "a", "callee_tag": "b", "variables": {"duration": "no call's"}}
 

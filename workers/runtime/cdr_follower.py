@@ -16,9 +16,19 @@ from proxy.dialog.billing.duplicate_cdrs import CdrFields, parse_cdr_line
 from workers.runtime.cdr_journal import CdrFilePosition, parse_file_start
 from workers.system.rotated_files import MAX_ROTATED_FILES, RECENT_ROTATED_FILES, list_recent_rotated_files
 
-CDRS_PER_SQL_TRANSACTION: Final = 500
+CDRS_PER_BATCH: Final = 500
 MAX_LINE_BYTES: Final = 1 << 20
 _DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
+
+
+def read_file_signature(path: Path) -> tuple[int, int, int]:
+    """Return a value that changes when a CDR is appended or the CDR file is rotated.
+
+    After a rotation, the file is missing until the next CDR is written. The directory's status is
+    used during that time, because the rotated file may still contain CDRs that have not been read.
+    """
+    status = (path if path.exists() else path.parent).stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 class CdrFileReader:
@@ -37,6 +47,11 @@ class CdrFileReader:
         """Return the dialog ID of the first CDR in each recent file."""
         with ExitStack() as stack:
             return [start.dialog_id_of_first_cdr for start, _, _ in self._open_files(stack, True)]
+
+    def list_file_starts_ms(self) -> list[int]:
+        """Return the end time of the first CDR in each file, also in old ones."""
+        with ExitStack() as stack:
+            return [start.end_time_of_first_cdr_ms for start, _, _ in self._open_files(stack, True, MAX_ROTATED_FILES)]
 
     def read_next_cdr_batch(
         self, after_position: CdrFilePosition | None
@@ -160,13 +175,13 @@ def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
 
 
 def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:
-    """Yield the lines of a CDR file from the byte offset `position`, as many as one transaction takes.
+    """Yield the lines of a CDR file from the byte offset `position`, as many as one batch takes.
 
     Reading stops early at an incomplete line or at damaged gzip data.
     """
     with suppress(*_DAMAGED_GZIP_ERRORS):
         file.seek(position)
-        for _ in range(CDRS_PER_SQL_TRANSACTION):
+        for _ in range(CDRS_PER_BATCH):
             line = file.readline(MAX_LINE_BYTES)
             if not line.endswith(b"\n"):
                 return

@@ -1,0 +1,1 @@
+"""The archiver: the process that keeps a copy of every node's CDRs on every node."""

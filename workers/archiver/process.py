@@ -1,0 +1,216 @@
+"""The archiver's main loop.
+
+It is a process of its own because it waits for the disk, which the clusterer must never do. The clusterer only passes
+its messages on, a few per second whatever the call rate.
+"""
+
+from __future__ import annotations
+
+import select
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import orjson
+
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.billing.pending_cdrs import find_earliest_cdr_end_ms
+from proxy.limits import counters
+from proxy.shm.batch_scan import iter_batches
+from workers.archiver.exchange import SegmentExchange
+from workers.archiver.intake import DAY_MS, CdrIntake
+from workers.archiver.report import CopyReporter
+from workers.archiver.store import CopyStore
+from workers.runtime import archiver_link
+from workers.runtime.cdr_follower import read_file_signature
+from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage, send_internal_message
+from workers.runtime.periodic_loop import run_periodic_loop
+from workers.system.clocks import wall_ms
+
+_POLL_INTERVAL_MS: Final = 250
+_CATALOG_INTERVAL_S: Final = 2.0
+_MIN_CATALOG_INTERVAL_S: Final = 0.2
+_SAVE_INTERVAL_S: Final = 30.0
+_MIN_SAVE_INTERVAL_S: Final = 2.0
+_FILE_CHECK_INTERVAL_S: Final = 10.0
+_MIN_SCAN_INTERVAL_S: Final = 2.0
+_SCAN_CPU_SHARE: Final = 0.005  # a large dialog table is scanned less often
+_DIALOGS_PER_SCAN_BATCH: Final = 200
+_UNRECORDED_END_MS: Final = 1_000  # a worker may be about to store the end of a call
+_MESSAGES_PER_TICK: Final = 64
+_MAX_MESSAGE_BYTES: Final = 1 << 18
+_SEGMENTS_PER_LIMIT: Final = 256
+_LAST_COPY_TIMEOUT_S: Final = 1.0
+
+
+class Archiver:
+    """Copies this node's CDRs into segments, and exchanges segments with the peers."""
+
+    def __init__(self, context: ChildProcessContext, now: float, now_ms: int) -> None:
+        config = context.config
+        assert config.dialog.cdr_file is not None
+        assert config.dialog.cdr_copy_directory is not None
+        self._context = context
+        self._cdr_file = config.dialog.cdr_file
+        self.socket = archiver_link.bind_archiver_socket(config.node.runtime_dir)
+        self._store = CopyStore(config.dialog.cdr_copy_directory, config.node.id, now_ms)
+        self._intake = CdrIntake(self._store, self._cdr_file, config.node.runtime_dir / CDR_JOURNAL_FILE)
+        self._exchange = SegmentExchange(self._store, self._send)
+        self._reporter = CopyReporter(context, self._store, self._exchange, now)
+        self._counters = context.tables.process_table.counters(context.process_table_row)
+        self._nodes_without_cdrs: set[int] = set()
+        self._read_signature: object = None  # of the CDR file, when it was last read to its end
+        self._written_until_ms = 0  # at the last scan of the dialogs, the file had every CDR that ends earlier
+        self._catalog_sent_at = self._saved_at = self._next_file_check_at = self._next_scan_at = float("-inf")
+        self._is_saved = False
+
+    def tick(self, now: float, now_ms: int) -> int:
+        """Do the work that is due, and return the ms until the next call."""
+        if now >= self._next_file_check_at:
+            self._next_file_check_at = now + _FILE_CHECK_INTERVAL_S
+            self._check_files(now)
+        message_count = self._receive_messages(now)
+        if now >= self._next_scan_at:
+            self._scan_dialogs(now, now_ms)
+        has_more = self._copy_own_cdrs(now, now_ms)
+        self._is_saved &= not self._store.has_changed
+        interval_s = _MIN_CATALOG_INTERVAL_S if self._store.has_changed else _CATALOG_INTERVAL_S
+        is_catalog_due = now >= self._catalog_sent_at + interval_s
+        if message_count or is_catalog_due:
+            self._store.state.peers = tuple(sorted(self._list_peers() - self._nodes_without_cdrs))
+            wanted = self._apply_limits(now, now_ms)
+            self._exchange.fetch(wanted, now)
+            self._exchange.update_lost_segments(wanted, self._store.state.peers, now)
+        if is_catalog_due:
+            self._send_catalog(now, now_ms)
+            self._reporter.publish(now, now_ms)
+        if now >= self._saved_at + (_SAVE_INTERVAL_S if self._is_saved else _MIN_SAVE_INTERVAL_S):
+            self._save(now)
+        return 0 if has_more or message_count == _MESSAGES_PER_TICK else _POLL_INTERVAL_MS
+
+    def stop(self) -> None:
+        """Give the peers a moment to fetch the last CDRs, and save the state."""
+        deadline, poll = time.monotonic() + _LAST_COPY_TIMEOUT_S, select.poll()
+        poll.register(self.socket, select.POLLIN)
+        while (now := time.monotonic()) < deadline:
+            self.tick(now, wall_ms())
+            if not self._exchange.is_awaiting_live_peer(now):
+                break
+            poll.poll(_POLL_INTERVAL_MS)
+        self._save(now)
+
+    @contextmanager
+    def _reporting_disk_errors(self, now: float) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if error.errno:  # a rotation of the CDR files has none
+                self._reporter.on_disk_error(error, now)
+
+    def _check_files(self, now: float) -> None:
+        with self._reporting_disk_errors(now):
+            for _ in self._store.compare_with_files():
+                self._context.heartbeat()
+        self._read_signature = None
+
+    def _send(self, node: int, message: bytes) -> None:
+        data = node.to_bytes(2, "little") + message
+        send_internal_message(self._context, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.CDR_COPY, data)
+
+    def _receive_messages(self, now: float) -> int:
+        """Handle the waiting messages, and return their number."""
+        for count in range(_MESSAGES_PER_TICK):
+            try:
+                datagram = self.socket.recv(_MAX_MESSAGE_BYTES)
+            except BlockingIOError:
+                return count
+            node, message = int.from_bytes(datagram[:2], "little"), datagram[2:]
+            if node == archiver_link.COMMAND_LINE:
+                self._on_command(message)
+            elif message == archiver_link.NO_CDRS_MESSAGE:
+                self._nodes_without_cdrs.add(node)
+            else:
+                self._nodes_without_cdrs.discard(node)
+                self._on_peer_message(node, message, now)
+        return _MESSAGES_PER_TICK
+
+    def _on_command(self, command: bytes) -> None:
+        if command.startswith(archiver_link.FORGET_GAP_COMMAND):
+            key = command.removeprefix(archiver_link.FORGET_GAP_COMMAND).decode(errors="replace")
+            self._store.catalog.forgotten_gaps.add(key)
+            self._store.has_changed = True
+        self._saved_at = float("-inf")
+
+    def _on_peer_message(self, node: int, message: bytes, now: float) -> None:
+        try:
+            with self._reporting_disk_errors(now):
+                self._exchange.on_message(node, message, now)
+        except ValueError:
+            self._counters.add(counters.CLUSTER_BAD_FRAMES)
+
+    def _scan_dialogs(self, now: float, now_ms: int) -> None:
+        """Find the time up to which the CDR file has all CDRs. A dialog is removed only after its CDR is written."""
+        table, started_at = self._context.tables.dialogs, time.thread_time()
+        assert table is not None
+        outage, until_ms = Outage(table), now_ms - _UNRECORDED_END_MS
+        for records in iter_batches(table.scan, _DIALOGS_PER_SCAN_BATCH) if table.count else ():
+            for key, record in records:
+                until_ms = min(until_ms, find_earliest_cdr_end_ms(key, record, outage, now_ms))
+            self._context.heartbeat_and_yield_cpu()
+        self._written_until_ms = max(until_ms, 1)
+        self._next_scan_at = now + max(_MIN_SCAN_INTERVAL_S, (time.thread_time() - started_at) / _SCAN_CPU_SHARE)
+
+    def _copy_own_cdrs(self, now: float, now_ms: int) -> bool:
+        """Copy a batch of new CDRs. Return True if more may be waiting."""
+        segment_bytes = self._context.config.dialog.cdr_copy_bytes // _SEGMENTS_PER_LIMIT
+        with self._reporting_disk_errors(now):
+            signature = read_file_signature(self._cdr_file)
+            if signature != self._read_signature:
+                if self._intake.copy_batch(now_ms, self._find_expiry_ms(now_ms), segment_bytes):
+                    return True
+                self._read_signature = signature
+            self._store.catalog.own_source.complete_until_ms = self._written_until_ms
+            self._reporter.on_own_cdrs_copied(now)
+        return False
+
+    def _find_expiry_ms(self, now_ms: int) -> int:
+        return now_ms - self._context.config.dialog.cdr_copy_days * DAY_MS
+
+    def _apply_limits(self, now: float, now_ms: int) -> list[str]:
+        """Delete the segments that are too old or do not fit. Return the others, newest first."""
+        catalog = self._store.catalog
+        catalog.expire(self._find_expiry_ms(now_ms))
+        wanted = catalog.select_wanted(self._context.config.dialog.cdr_copy_bytes)
+        with self._reporting_disk_errors(now):
+            deleted = self._store.delete_except(wanted)
+            self._counters.add(counters.CDR_COPIES_DELETED_EARLY, sum(name in catalog.segments for name in deleted))
+        return wanted
+
+    def _send_catalog(self, now: float, now_ms: int) -> None:
+        source = self._store.catalog.own_source
+        source.reported_ms = max(now_ms, source.reported_ms + 1)
+        self._catalog_sent_at, self._store.has_changed = now, False
+        self._exchange.send_catalog()
+
+    def _list_peers(self) -> set[int]:
+        cluster, page = self._context.config.cluster, self._context.tables.cluster_status
+        if not cluster.from_database:
+            return {node for each in cluster.clusters for node in each.peers}
+        clusters = orjson.loads(page.read() or b"{}").get("clusters", ()) if page is not None else ()
+        return {node["node_id"] for each in clusters for node in each["list"]["Nodes"]} or {*self._store.state.peers}
+
+    def _save(self, now: float) -> None:
+        self._saved_at, self._is_saved = now, True
+        with self._reporting_disk_errors(now):
+            self._store.save()
+
+
+def run(context: ChildProcessContext) -> int:
+    """Run the archiver until it is told to stop; return the exit code."""
+    archiver = Archiver(context, time.monotonic(), wall_ms())
+    exit_code = run_periodic_loop(context, archiver.tick, archiver.socket.fileno())
+    archiver.stop()
+    return exit_code
