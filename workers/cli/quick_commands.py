@@ -67,7 +67,7 @@ def reload(config: Path) -> int:
         print(*outcome.refused, "Nothing has changed.", sep="\n", file=sys.stderr)
         return ExitStatus.FAILED
     changed = outcome.changed.replace(",", ", ")
-    print(f"reloaded: edition {outcome.edition}, changed: {changed}")
+    print(f"reloaded, changed: {changed}")
     with suppress(SipherdError):  # the reload has succeeded, whatever happens to this command
         response = client.send_command(runtime_dir(config), "warnings", {})
         for warning in response.get("result", {}).get("Warnings", ()):

@@ -324,7 +324,7 @@ def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("workers.control.reload.reload_server", lambda _: outcomes.pop(0))
     (file := tmp_path / "s.toml").touch()
     assert [run_cli(capsys, monkeypatch, "reload", "-c", str(file)) for _ in "12"] == [
-        (0, "reloaded: edition 2, changed: log.level, policy\n", ""),
+        (0, "reloaded, changed: log.level, policy\n", ""),
         (1, "", "A.\nB.\nNothing has changed.\n"),
     ]
 
