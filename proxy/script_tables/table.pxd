@@ -20,7 +20,7 @@ cdef class ScriptTable:
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
     @cython.locals(storage_key=bytes, old_record=ScriptTableRecord, new_record=ScriptTableRecord)
-    cdef ScriptTableRecord _update_record(self, object key, object update)
+    cdef tuple _update_record(self, object key, object update)
 
 cpdef ScriptTableRecord decode_record_or_default(bytes body)
 cdef object _validate_number(object value)

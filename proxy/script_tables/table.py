@@ -89,13 +89,17 @@ class ScriptTable:
         value = record.value(now_ms)
         return None if value is None else (value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms)
 
-    def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> None:
-        """Store a text or an integer; `seconds` overrides the table's default lifetime."""
+    def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> bool:
+        """Store a text or an integer, and return False if the write was dropped.
+
+        `seconds` overrides the table's default lifetime.
+        """
         now_ms = self._context.now_ms()
         stored_value, expires_at_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
-        self._update_record(
+        _, is_stored = self._update_record(
             key, lambda record, version: record.with_value(stored_value, expires_at_ms, version, now_ms)
         )
+        return is_stored
 
     def setdefault(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> TableValue:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
@@ -106,7 +110,7 @@ class ScriptTable:
             exists = record.value(now_ms) is not None
             return record if exists else record.with_value(stored_value, expires_at_ms, version, now_ms)
 
-        stored = self._update_record(key, set_if_missing).value(now_ms)
+        stored = self._update_record(key, set_if_missing)[0].value(now_ms)
         return stored_value if stored is None else stored
 
     def increment(self, key: StrOrBytes, by: int = 1, seconds: float | None = None) -> int:
@@ -119,7 +123,7 @@ class ScriptTable:
         by, reset_expiry = _validate_number(by), seconds is not None
         now_ms = self._context.now_ms()
         expires_at_ms = self._expiry_ms(seconds, now_ms)
-        updated = self._update_record(
+        updated, _ = self._update_record(
             key,
             lambda record, version: record.with_counter_incremented(by, expires_at_ms, version, now_ms, reset_expiry),
         )
@@ -157,10 +161,11 @@ class ScriptTable:
             name = name[: MAX_SCRIPT_TABLE_KEY_BYTES - _KEY_HASH_BYTES] + digest
         return self._key_prefix + name
 
-    def _update_record(self, key: StrOrBytes, update: RecordUpdateFunction) -> ScriptTableRecord:
-        """Atomically replace the record of `key` with the result of the callback `update`, and return the new record.
+    def _update_record(self, key: StrOrBytes, update: RecordUpdateFunction) -> tuple[ScriptTableRecord, bool]:
+        """Atomically replace the record of `key` with the result of the callback `update`.
 
-        If the table's lock times out, the update is dropped and an error counter is incremented.
+        Return the new record, and whether the table has it. If the table's lock times out, the update is dropped and
+        an error counter is incremented.
         """
         writer, storage_key = self._context, self._storage_key(key)
         if self._before_write_hook is not None:
@@ -172,7 +177,7 @@ class ScriptTable:
             version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
             new_record = update(old_record, (version, writer.node_id))
             if new_record is old_record:
-                return old_record
+                return old_record, True
             try:
                 if _commit_decoded_record(
                     self.records,
@@ -182,11 +187,11 @@ class ScriptTable:
                     encode_script_table_record(new_record),
                     writer.counters,
                 ):
-                    return new_record
+                    return new_record, True
             except LockTimeout:
                 break
         writer.counters.add(LOCK_TIMEOUTS, 1)
-        return new_record
+        return new_record, False
 
 
 def decode_record_or_default(body: bytes | None) -> ScriptTableRecord:

@@ -186,8 +186,11 @@ class Table:
         value = self._table.get(encode_text(key))
         return default if value is None else _decode_table_value(value)
 
-    def set(self, key: str, value: str | int, seconds: float | None = None) -> None:
+    def set(self, key: str, value: str | int, seconds: float | None = None) -> bool:
         """Store a value. `seconds` overrides the table's lifetime; 0 never expires.
+
+        Returns:
+            False if the write was dropped, because another worker kept the table locked for 20 ms.
 
         Raises:
             ValueError: The value is too large.
@@ -195,7 +198,7 @@ class Table:
         Example:
             request.table("last_caller").set(request.uri.user, request.from_uri.user, seconds=600)
         """
-        self._table.set(encode_text(key), value, seconds)
+        return self._table.set(encode_text(key), value, seconds)
 
     def setdefault(self, key: str, value: str | int, seconds: float | None = None) -> str | int:
         """Return the value of `key`, after storing `value` if it was absent, in one atomic step.

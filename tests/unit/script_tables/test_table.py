@@ -167,13 +167,14 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     )
 
 
-def test_write_lost_to_a_lock_timeout_is_counted(bench):
+def test_write_lost_to_a_lock_timeout_is_reported_and_counted(bench):
     records = bench.records
     hashed = records.hash_key(b"x\0a")
     records.lock_stripe(hashed & records.lock_stripe_mask)
-    bench.table.set("a", 1)
+    assert bench.table.set("a", 1) is False
     records.arena.unlock(records.stripe_lock_offset(hashed))
     assert (bench.table.get("a"), bench.counters.get(counter_ids.LOCK_TIMEOUTS)) == (None, 1)
+    assert bench.table.set("a", 1) is True
 
 
 def test_corrupt_record_is_swept(bench):
