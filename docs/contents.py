@@ -1,4 +1,4 @@
-"""Generates the README's table of the manual's pages from the site's menu in mkdocs.yml."""
+"""Generates the README's table of pages from the menu in mkdocs.yml, and the manual's opening from the README."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 SITE_SETTINGS = Path(__file__).resolve().parent.parent / "mkdocs.yml"
+README = SITE_SETTINGS.with_name("README.md")
 TOPIC = re.compile(r"^  - (.+):\n((?:      - .+\n)+)", re.MULTILINE)
 PAGE = re.compile(r"- (.+): (\S+\.md)")
 
@@ -18,3 +19,9 @@ def render_contents() -> str:
         links = "; ".join(f"[{title}](docs/{path})" for title, path in PAGE.findall(pages))
         rows.append(f"| {topic} | {links} |")
     return "\n".join(rows) + "\n"
+
+
+def render_opening() -> str:
+    """Return the README's text between its title and its first section, with links that work from docs/."""
+    opening = README.read_text().partition("\n\n")[2].partition("\n## ")[0]
+    return opening.replace("](#", "](../README.md#").replace("](docs/", "](")

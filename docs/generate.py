@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import tables
-from contents import render_contents
+from contents import render_contents, render_opening
 from man_page import render_man_page
 from reference_commands import render_commands
 from reference_metrics import render_metrics
@@ -29,6 +29,7 @@ SECTION_GENERATORS: dict[str, Callable[[], str]] = {
     "contents": render_contents,
     "differences": tables.render_differences,
     "events": render_webhook_events,
+    "opening": render_opening,
     "words": tables.render_equivalents,
 }
 FILE_GENERATORS: dict[str, Callable[[], str]] = {
