@@ -58,6 +58,7 @@ nav:
       - Scope and limitations: scope.md
   - Routing:
       - Write a routing policy: policy.md
+      - Recipes: recipes.md
       - Redis, REST, ENUM and LDAP (tasks): tasks.md
       - Gateways and load balancing: gateways.md
       - SIP trunking: trunking.md
@@ -65,6 +66,7 @@ nav:
       - Least-cost routing (LCR): lcr.md
       - PBX edge proxy: edge-proxy.md
       - Asterisk: asterisk.md
+      - FreeSWITCH: freeswitch.md
       - STIR/SHAKEN: stir-shaken.md
   - Calls:
       - Dialog tracking: dialogs.md

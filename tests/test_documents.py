@@ -291,6 +291,27 @@ def test_header_example_rewrites_headers(tmp_path):
     assert (up.header("From") or "").startswith("<sip:alice@example.com>")
 
 
+@pytest.mark.parametrize("dialled", ["0044201234", "+44201234"])
+def test_header_example_keeps_a_foreign_country_code(tmp_path, dialled):
+    invite = kit_of(tmp_path, HEADERS).request("INVITE", f"sip:{dialled}@example.com", password="secret")[-1]
+    assert invite.line.startswith("INVITE sip:+44201234@")
+
+
+def test_start_example_loads_a_large_table_after_an_outage(tmp_path):
+    kit = kit_of(tmp_path, next(number for number, text in enumerate(EXAMPLES) if "on_start" in text))
+    kit.database.script("CREATE TABLE caller_names (number TEXT, name TEXT)")
+    rows = [(str(number), f"Caller {number}") for number in range(1000, 1450)]
+    kit.database.connection.executemany("INSERT INTO caller_names VALUES (?, ?)", rows)
+    kit.database.away = True
+    kit.advance(1)
+    kit.database.away = False
+    kit.advance(10)
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    for number, name in (rows[0], rows[200], rows[-1]):
+        invite = kit.request("INVITE", "sip:bob@example.com", caller=f"sip:{number}@example.org")[-1]
+        assert invite.header("From").startswith(f'"{name}" ')
+
+
 def test_http_example_routes_by_lookup_result(tmp_path):
     kit = kit_of(tmp_path, WEB)
     url = "http://192.0.2.80/route?number=4930"

@@ -219,7 +219,9 @@ def on_start(handler: TaskHandler) -> TaskHandler:
     Example:
         @sipherd.on_start
         async def load_names(server: sipherd.Server) -> None:
-            result = await server.sql_query("SELECT number, name FROM phone_book")
+            result = await server.sql_query("SELECT number, name FROM departments")  # at most 200 rows
+            if not result.ok:
+                server.log("names not loaded", "error", failure=result.failure)
             NAMES.update((row["number"], row["name"]) for row in result.rows)
     """
     return _register_handler("on_start", handler)

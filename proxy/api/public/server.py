@@ -295,7 +295,7 @@ class Server:
         )
 
     def sql_query(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlResult]:
-        """Run a SELECT on the `[storage]` databases. At most 200 rows and 64 kB are returned.
+        """Run a SELECT on the `[storage]` databases. It fails if it finds more than 200 rows or 64 kB.
 
         Args:
             statement: The SQL, with a `:name` placeholder for each value.
