@@ -6,10 +6,12 @@ a BYE and a dialog record of its own, from which the BYE is repeated and the CDR
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from proxy.core.branch import Branch
+from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.fork import Fork
 from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.next_hop.flows import response_destination
@@ -37,7 +39,8 @@ from proxy.shm.opensips_hash import cluster_wide_dialog_id
 from proxy.sip.address import Address
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_name_addr, parse_via
-from proxy.sip.message import Message
+from proxy.sip.message import Message, parse
+from proxy.sip.patching import build_response
 from proxy.sip.uri import parse_uri
 
 _MAX_REMEMBERED: Final = 4_096  # without its attempt, a late answer is billed to the caller's IP address
@@ -208,6 +211,34 @@ class LateAnswers:
         byes = call.copy()
         mark_bye_pending(byes.callees[0])  # the gateway must be hung up even if the table has no room
         self._sender.send_pending_byes(byes, self._may_be_billed_already(attempt, response))
+
+    def hang_up_unseen_answer(self, fork: Fork, dialog: Dialog, branch: Branch) -> None:
+        """Send BYE to a gateway that may have answered a branch whose responses cannot arrive (rule R40).
+
+        The attempt gets a CDR of its own, with 408 and `inferred`, unless a 481 shows that the CANCEL has ended it.
+        """
+        client = branch.client_transaction
+        assert client is not None
+        if fork.forwarding is not None:
+            self.remember_attempt(fork, dialog, branch)
+        attempt = self._attempts.get(branch.via_branch) or Attempt(dialog.key, dialog.did, dialog.copy(), {})
+        legs = [leg for leg in dialog.record().callees if leg.destination == client.address.hostport_with_uri_params]
+        early, invite = legs[-1] if legs else LegRecord(), parse(client.datagram)
+        answer = parse(build_response(invite, 200, b"OK", early.tag))
+        leg = replace(
+            self._build_leg(attempt, answer, client.address, client.listener),
+            contact=early.contact,
+            route_set=early.route_set,
+            nat_address=early.nat_address,
+            caller_cseq=max(invite.cseq, early.caller_cseq, early.proxy_cseq_to_callee),
+        )
+        record = self._build_record(attempt, answer, leg)
+        record.answered_ms, record.end_reason, record.end_code = 0, EndReason.SETUP_TIMEOUT, STATUS_TIMEOUT
+        record.flags |= layout.FLAG_END_INFERRED_FROM_TIMEOUT
+        call = make_dialog(self._tracker.store, record.key, encode_dialog_record(record), 0)
+        # Without a To tag no BYE is possible, and the gateway hangs up for lack of an ACK.
+        call.callees[0].update_or_retry(mark_bye_pending if early.tag else lambda _: True)
+        self._sender.send_pending_byes(call, True)
 
     def _may_be_billed_already(self, attempt: Attempt, response: Message) -> bool:
         """Return True if a 2xx may already have a CDR: on an unreachable peer, or from before a restart.

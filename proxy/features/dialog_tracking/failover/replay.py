@@ -29,6 +29,7 @@ from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogState
+from proxy.features.dialog_tracking.failover.lost_connection import InvitePoller, has_lost_connection
 from proxy.features.dialog_tracking.failover.ring_timeout import must_wait_for_487_at_ring_timeout, ringing_branches
 from proxy.features.dialog_tracking.failover.setup_state import (
     CallSetupState,
@@ -69,6 +70,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
+        self.is_from_peer = state.owner_node_and_pid[0] != dialog.store.rules.node_id
         legs = dialog.callees
         self.ringing_destinations = {leg.address for leg in legs if leg.state == DialogState.EARLY}
         self.deferred_messages: list[Callable[[], None]] = []
@@ -262,8 +264,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
         is_recent = worker.wall_ms - branch.sent_at_ms < layer.transaction_timeout_s * 1_000
-        may_send = self.may_send_invite and is_recent and not branch.is_failover_stopped
-        may_send = may_send and not (is_ringing and self._may_have_stopped_ringing(branch))
+        is_outdated = is_ringing and self._may_have_stopped_ringing(branch)
+        may_send = self.may_send_invite and is_recent and not branch.is_failover_stopped and not is_outdated
         if may_send and not is_ringing:
             branch.state = CALLING
             client = layer.send_request(via_branch, "INVITE", invite, address, listener, branch, now, call)
@@ -276,6 +278,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
                 layer.outbox.append((invite, address, listener, client))
         branch.client_transaction = client
         fork.start_branch_timers(branch, now)
+        if not is_outdated and has_lost_connection(worker, branch, self.is_from_peer):
+            InvitePoller(fork, branch, self.dialog, self.may_send_invite and (is_recent or is_ringing)).start(now)
         push = branch.target.push_notification_data
         if push and branch.state == CALLING and not push.is_unreachable and is_reachable(worker, branch.target):
             for feature in worker.features.hooks_for_delay_branch:
