@@ -15,6 +15,8 @@ data:
     [listen]
     udp = ["192.0.2.100:5060"]
     tcp = ["192.0.2.100:5060"]
+    [streams]
+    udp_bytes = 0
     [routing]
     script = "routing.py"
     [storage]

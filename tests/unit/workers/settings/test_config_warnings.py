@@ -36,6 +36,10 @@ BREAKING_VALUES = {
     "the dialled number, which user replaces": {"user": "agent"},
 }
 TRUNK = "[dialog]\nenabled = true\n[gateways.out.members.north]\n"
+PAIR = (
+    '[cluster]\nbind = "tcp://127.0.0.1:5555"\npeers = { 2 = "tcp://127.0.0.2:5555" }\ninsecure = true\n'
+    'tags = { vip = { address = "127.0.0.1" } }\n'
+)
 # A configuration, a part of its warning, and the replacement that corrects it.
 MISTAKES = [
     (
@@ -54,6 +58,11 @@ MISTAKES = [
     (f'{TRUNK}uri = "sip:[2001:db8::1]"', "an IPv6 address", ("[di", '[listen]\nudp = ["[::1]"]\n[di')),
     (f'{TRUNK}uri = "sip:127.0.0.1"', "own address", (".1", ".1:5080")),
     (f'{TRUNK}uri = "sip:a.test:5061"', "port of TLS", ("5061", "5061;transport=udp")),
+    (
+        f'[node]\nsecret = "{"9f3c" * 16}"\n[listen]\ntcp = ["127.0.0.1"]\n{PAIR}{TRUNK}uri = "sip:a.test"',
+        "a failover can end a ringing call",
+        ("[dialog]", "[streams]\nudp_bytes = 0\n[dialog]"),
+    ),
     ('[dialog]\ncdr_file = "none/c"', "create the directory", ("none", "var")),
     ("[flood]\nwrong_passwords = 9\n", "wrong_passwords has no effect", ("9\n", f'9\n{TRUNK}uri = "sip:a.test"')),
     ("[gateways.out]", "has no gateways", ("]", '.members]\nnorth = { uri = "sip:a.test" }')),
