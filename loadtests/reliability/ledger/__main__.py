@@ -20,6 +20,9 @@ moment before its node was cut off. The report counts those calls as "excused": 
 test, unless their CDR is wrong. "harmed" lists every call that went wrong with the faults that it met, and
 "silence_by_fault" counts the calls that were silent for more than half a second.
 
+The parties' INVITEs are as large as those of a real PBX, and the carriers also listen on TCP. --carriers
+says how the nodes reach them: as in the tutorial, over tcp, or by-size (TCP above 1,300 bytes).
+
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
 cluster, and then completes a rolling upgrade. The nodes then run the basic provider policy, and no call is
@@ -96,7 +99,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
             inject_fault(pair, name, args.seconds)
 
     longest_s = len(names) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
-    return run_calls(args, directory, inject, longest_s, has_service=not args.first)
+    return run_calls(args, directory, inject, longest_s, has_service=not args.first, carriers=args.carriers)
 
 
 def run_calls(
@@ -106,6 +109,7 @@ def run_calls(
     longest_s: float,
     pair_class: type[ActiveStandbyPair] = ActiveStandbyPair,
     has_service: bool = False,
+    carriers: str = "",
 ) -> tuple[LoadTestJsonReport, bool]:
     """Place calls while `inject` runs, which takes at most `longest_s`. Return the report and whether it passed."""
     gc.disable()  # the ledger keeps every call, and a full collection would stop its phones for seconds
@@ -117,6 +121,7 @@ def run_calls(
         network.enter_namespace(PHONES_NAMESPACE),
         closing(UserAgentEventLoop(args.seed, packet_interval_s, traffic_class=traffic_class)) as agent_network,
     ):
+        pair.carrier_transport = carriers
         if args.witness:
             pair.add_witness()
         if has_service:
@@ -156,6 +161,7 @@ def main() -> int:
         relays=("shared", "the rtpengines that a node uses: shared (both), local (its own) or none"),
         seed=1,
     )
+    parser.add_argument("--carriers", choices=("tutorial", "tcp", "by-size"), default="tutorial", help="see above")
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
     parser.add_argument("--witness", action="store_true", help="add a Redis server as the witness; needs --keepalived")
     parser.add_argument("--first", type=Path, help="compiled source tree of the version that both nodes start with")

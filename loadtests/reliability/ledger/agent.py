@@ -112,6 +112,7 @@ class UserAgent:
     # Without REFER, the server carries out transfers itself.
     allow_header = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
     sdp = SAMPLE_AUDIO_SDP  # of the legs without RTP
+    sdp_message_headers = ""  # more headers for each message with SDP
     leg_class = Leg
 
     def __init__(
@@ -280,7 +281,7 @@ class UserAgent:
     def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
         route = "".join(f"Route: {item}\r\n" for item in leg.route_set)
         contact = "" if method in ("ACK", "BYE") else self._contact
-        body = _build_final_headers_and_body(leg.sdp if method == "INVITE" else "", self.allow_header)
+        body = self._build_body(leg.sdp if method == "INVITE" else "")
         branch = self._new_unique_id()
         if method == "INVITE" and not leg.invite_final_status:
             branch = leg.invite_branches.setdefault(cseq, branch)
@@ -291,6 +292,9 @@ class UserAgent:
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
             f"{contact}{headers}{body}"
         ).encode()
+
+    def _build_body(self, sdp: str) -> str:
+        return _build_final_headers_and_body(sdp, self.allow_header + self.sdp_message_headers)
 
     def _start_client_transaction(self, transaction: Transaction) -> None:
         request = transaction.request
@@ -499,7 +503,7 @@ class UserAgent:
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if request.method == "INVITE" and 100 < status < 300 else ""
-        body = _build_final_headers_and_body(sdp, self.allow_header)
+        body = self._build_body(sdp)
         return f"SIP/2.0 {status} Status\r\n{lines}To: {to}\r\n{contact}{headers}{body}".encode()
 
     def _on_missing_ack(self, transaction: Transaction) -> None:

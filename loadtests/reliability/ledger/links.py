@@ -9,9 +9,10 @@ import ssl
 import struct
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
+from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import UserAgent
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 
@@ -58,6 +59,65 @@ class DatagramLink:
                     self._response_address = source
                 self._deliver(data)
                 self._response_address = self._server_address
+
+
+class GatewayLink(DatagramLink):
+    """A UDP socket and a TCP listener. Like FreeSWITCH, it never opens a connection for a response.
+
+    A response goes on the connection of the original request, and its repetition on that of the retransmission.
+    """
+
+    def __init__(self, agent: UserAgent, selector: selectors.BaseSelector, deliver: Callable[[bytes], object]) -> None:
+        super().__init__(agent, selector, deliver)
+        self._listener = socket.create_server(agent.address)
+        selector.register(self._listener, selectors.EVENT_READ, self._accept)
+        self._unread_by_connection: dict[socket.socket, bytes] = {}
+        self._connection_by_transaction: dict[tuple[str, str], socket.socket] = {}  # by branch and method
+
+    def send(self, data: bytes) -> None:
+        message = ReceivedSipMessage(data)
+        connection = self._connection_by_transaction.get((message.branch, message.method))
+        if connection is None:
+            super().send(data)
+        else:
+            with suppress(OSError):
+                connection.sendall(data)
+
+    def close(self) -> None:
+        super().close()
+        for sock in (self._listener, *self._unread_by_connection):
+            self._selector.unregister(sock)
+            sock.close()
+
+    def _accept(self) -> None:
+        connection = self._listener.accept()[0]
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._unread_by_connection[connection] = b""
+        self._selector.register(connection, selectors.EVENT_READ, partial(self._read, connection))
+
+    def _read(self, connection: socket.socket) -> None:
+        data = b""
+        with suppress(OSError):
+            data = connection.recv(65_535)
+        unread = self._unread_by_connection.pop(connection) + data
+        if not data:
+            self._selector.unregister(connection)
+            connection.close()
+            return
+        while (bounds := _find_message(unread)) and bounds[1] <= len(unread):
+            message, unread = unread[: bounds[1]].lstrip(), unread[bounds[1] :]
+            if message:
+                self._deliver_request(connection, message)
+        self._unread_by_connection[connection] = unread
+
+    def _deliver_request(self, connection: socket.socket, data: bytes) -> None:
+        request = ReceivedSipMessage(data)
+        key = request.branch, request.method
+        original = self._connection_by_transaction.get(key, connection)
+        self._connection_by_transaction[key] = connection
+        self._deliver(data)
+        self._connection_by_transaction[key] = original
 
 
 @cache

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from loadtests.reliability.ledger.agent import UserAgent, describe_message
 from loadtests.reliability.ledger.audio import AudioStreams, Period
-from loadtests.reliability.ledger.links import DatagramLink, StreamLink
+from loadtests.reliability.ledger.links import DatagramLink, GatewayLink, StreamLink
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import Call, SimulatedTraffic
 from loadtests.reliability.ledger.violations import Violation
@@ -24,11 +24,25 @@ _PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
 _MAX_PRINTED_CALL_TRACES: Final = 20
 _MIN_POLL_INTERVAL_S: Final = 0.005  # RTP packets leave in batches
 _MIN_STALL_S: Final = 0.2  # two packet intervals
+# With these, an INVITE is as large as a real PBX's, and leaves the server with more than 1,300 bytes.
+_PBX_HEADERS: Final = (
+    "User-Agent: Ledger-PBX/1.10.12-release+git~20240802T210227Z~a88d069d6f~64bit\r\n"
+    "Accept: application/sdp, application/dtmf-relay, message/sipfrag, multipart/mixed\r\n"
+    "Accept-Language: en, de;q=0.8\r\n"
+    "Allow-Events: talk, hold, conference, presence, dialog, line-seize, call-info, message-summary\r\n"
+    "Content-Disposition: session;handling=required\r\n"
+    "Organization: Example Office Services, Reception and Switchboard\r\n"
+    "X-Features: update_display,send_info\r\n"
+    "X-Trace-Id: 7c1f0a52-9d3e-4b68-a1f4-52e0c8b7d913;node=pbx-1.office.example.com;leg=outbound\r\n"
+)
 Result = TypeVar("Result")
 
 
 class UserAgentEventLoop:
-    """The parties with their sockets. Phones use `transport`, and gateways UDP. An interval of 0 means no RTP."""
+    """The parties with their sockets. An interval of 0 means no RTP.
+
+    Phones use `transport`. Gateways send their requests over UDP, and also listen on TCP.
+    """
 
     def __init__(
         self,
@@ -95,11 +109,12 @@ class UserAgentEventLoop:
         self._selector.close()
 
     def _open_link(self, agent: UserAgent) -> None:
-        agent.audio_streams = self._audio
+        agent.audio_streams, agent.sdp_message_headers = self._audio, _PBX_HEADERS
         if agent.role == "phone":
             agent.use_transport(self._transport)
             self.scheduler.call_later(_PHONE_SOCKET_LIFETIME_S, lambda: self._links.pop(agent).close())
-        link_class = DatagramLink if agent.transport == "udp" else StreamLink
+        phone_link_class = DatagramLink if agent.transport == "udp" else StreamLink
+        link_class = phone_link_class if agent.role == "phone" else GatewayLink
         self._links[agent] = link_class(agent, self._selector, partial(self._receive, agent))
 
     def _send(self, agent: UserAgent, data: bytes) -> None:

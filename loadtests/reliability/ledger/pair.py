@@ -170,6 +170,7 @@ class ActiveStandbyPair:
         self.network, self._directory = network, directory
         self._uses_keepalived = uses_keepalived
         self.witness: RedisServer | None = None
+        self.carrier_transport = ""  # with a value, the nodes also listen on TCP; see `setup.add_tcp`
         self.has_service = False  # whether `start` also adds trunk customers, and users who forward their calls
         # in monotonic time: when replication was cut, and when both nodes received traffic
         self.replication_outage_start_times: list[float] = []
@@ -187,6 +188,8 @@ class ActiveStandbyPair:
         """Write the files of both servers, and start the witness."""
         self.active_node.configure(self.standby_node)
         self.standby_node.configure(self.active_node)
+        for node in self.nodes if self.carrier_transport else ():
+            node.config_path.write_text(setup.add_tcp(node.config_path.read_text(), self.carrier_transport))
         if self.witness is not None:
             self.witness.start()
             address = f"{WITNESS_IP}:{self.open_witness_port(self.witness.port)}"
