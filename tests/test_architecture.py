@@ -367,6 +367,16 @@ def test_call_logic_learns_of_peers_and_leases_only_from_the_dialog_store():
             assert not [each for each in imports(path) if each.startswith("proxy.cluster.lease")], name
 
 
+def test_one_function_changes_the_end_of_an_ended_call():
+    """Everything else passes its observation to `observe_end` (rule R24)."""
+    writer = re.compile(r"\.ended_ms (?:=|-=|\+=) |put_u64\(\w+, (?:layout\.)?ENDED_MS_OFFSET")
+    assert {module_name(path) for path in sources() if writer.search(path.read_text())} == {
+        "proxy.dialog.billing.call_end",
+        "proxy.dialog.encoding.record",  # stores the first end
+        "proxy.dialog.transitions",  # removes it when a late 2xx revives the call
+    }
+
+
 def test_only_the_access_package_compares_tenants():
     """Everything else asks its table of permissions (rule R39)."""
     comparison = re.compile(

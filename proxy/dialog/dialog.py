@@ -13,6 +13,7 @@ from typing import Any, Unpack
 
 import cython
 
+from proxy.dialog.billing.answer_margin import with_answer_margin
 from proxy.dialog.billing.clock_steps import encode_clock_step
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.encoding.fields import (
@@ -30,8 +31,8 @@ from proxy.dialog.encoding.layout import (
     CREATED_MS_OFFSET,
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
-    ENDED_ONLY_BY_TIMEOUT_FLAGS,
     FLAG_END_INFERRED_FROM_TIMEOUT,
+    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     LEG_ANSWERED_MS_OFFSET,
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
@@ -44,6 +45,7 @@ from proxy.dialog.encoding.optional_fields import (
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     REJECTED_BY_FIELD,
     SETUP_STATE_FIELD,
+    STRAY_BYE_FIELD,
 )
 from proxy.dialog.encoding.record import (
     find_leg_offset,
@@ -52,10 +54,10 @@ from proxy.dialog.encoding.record import (
     read_leg_field,
     replace_dialog_field,
 )
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.legs.cseq_shift import note_received_cseq
-from proxy.dialog.legs.pending_byes import choose_end_ms, mark_byes_pending
+from proxy.dialog.legs.pending_byes import choose_end_ms, list_pending_byes, mark_byes_pending, mark_call_abandoned
 from proxy.dialog.legs.reachability import put_address_time_ms
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (
@@ -411,6 +413,8 @@ class Dialog(DialogView):
                     value,
                 )
                 mutable_record = mutable_record if changed is None else changed
+        if store.rules.replicated and read_state(self.encoded_record) <= STATE_EARLY and store.may_lack_peer_changes():
+            mutable_record = with_answer_margin(mutable_record, store)
         if store.clock_step_ms():
             mutable_record = self._with_system_clock_adjustment(mutable_record)
         payload = store.encode_with_new_version(mutable_record, dialog_record_version(self.encoded_record))
@@ -469,9 +473,11 @@ class Dialog(DialogView):
             ):
                 return 0
         elif reason not in TIMEOUT_END_REASONS:
-            return 0
+            # The parties may have left through a peer. `mark_bye_as_completed` clears the flag if they have not.
+            is_in_doubt = reason == EndReason.MI_TERMINATION or self.store.may_lack_peer_changes()
+            return FLAG_END_INFERRED_FROM_TIMEOUT if is_in_doubt and list_pending_byes(self) else 0
         is_isolated = self.store.is_isolated(self.sharing_tag)
-        return ENDED_ONLY_BY_TIMEOUT_FLAGS if is_isolated else FLAG_END_INFERRED_FROM_TIMEOUT
+        return FLAG_END_INFERRED_FROM_TIMEOUT | (FLAG_TIMED_OUT_WHILE_NODE_ISOLATED if is_isolated else 0)
 
     def _with_system_clock_adjustment(self, mutable_record: bytearray) -> bytearray:
         """Return the changed dialog record with the data that keeps its call duration correct if
@@ -580,7 +586,14 @@ def _apply_provisional(dialog: Dialog, callee: CalleeResponse) -> bytearray | No
 
 
 def _apply_answer(dialog: Dialog, callee: CalleeResponse) -> bytearray | None:
-    return apply_2xx_to_dialog(dialog.encoded_record, dialog.store, dialog.did, callee, dialog.cancelled)
+    record = dialog.encoded_record
+    draft = apply_2xx_to_dialog(record, dialog.store, dialog.did, callee, dialog.cancelled)
+    bye_tag = read_optional_field_value(record, STRAY_BYE_FIELD)
+    if draft is None or not bye_tag or bye_tag != callee.response.to_tag or get_u64(record, ANSWERED_MS_OFFSET):
+        return draft
+    dialog.replace_record(immutable_copy(draft))
+    mark_call_abandoned(dialog, EndReason.UPSTREAM_BYE, dialog.store)
+    return mutable_copy(dialog.encoded_record)
 
 
 def _apply_ack(dialog: Dialog, is_for_2xx: bool) -> bytearray | None:

@@ -26,9 +26,9 @@ from proxy.dialog.encoding.layout import (
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
+from proxy.dialog.encoding.tombstone import make_dialog_tombstone
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.replication.replica_merge import make_dialog_tombstone
 from proxy.dialog.retry_queue import RetryQueue
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState

@@ -11,7 +11,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink, ReplicationReceiver
 from proxy.cluster.sharing_tags import SharingTags
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.errors import MissingDeltaBaseError
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG

@@ -8,8 +8,9 @@ from typing import NamedTuple
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.encoding.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, REPLICATION_VERSION_OFFSET
 from proxy.dialog.encoding.record import read_dialog_id
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.replication.outcome_certainty import confidence_that_call_ended, confidence_that_call_was_answered
-from proxy.dialog.replication.replica_merge import cdr_write_status, is_dialog_tombstone
+from proxy.dialog.replication.replica_merge import cdr_write_status
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
 from proxy.registrar.layout import WILDCARD_CONTACT

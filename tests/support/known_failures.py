@@ -76,24 +76,6 @@ KNOWN_FAILURES = (
         "as in seed 321691, voicemail answers instead of a phone that has just registered",
     ),
     KnownFailure(
-        {159360879191: 1, 121397871008: 1},
-        "nodes --corrupt",
-        "the ledger accepts a CDR that is free",
-        "the CDR is right, but the ledger lets an unreplicated answer have the time of a retransmission before the BYE",
-    ),
-    KnownFailure(
-        {121397871069: 1},
-        "nodes --corrupt",
-        "the ledger accepts a CDR that is free",
-        "an unreplicated answer has the time of its retransmission, as the ledger allows, so 0.5 of 3.8 s are billed",
-    ),
-    KnownFailure(
-        {76851080162: 2},  # the second violation is that of seed 159360879191
-        "nodes --corrupt",
-        "the call lasted 0.0 to 3.6 s",
-        "the new holder repeats a transfer whose call has ended unreplicated, and bills 1.1 s more, until its own BYE",
-    ),
-    KnownFailure(
         {350712: 2},
         "nodes",
         "never connected to the target",
@@ -104,18 +86,6 @@ KNOWN_FAILURES = (
         "nodes",
         "CDRs conflict",
         "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
-    ),
-    *(
-        KnownFailure(
-            seeds,
-            simulation,
-            "lasts 0.0 to 0.0 s",
-            "a carrier's BYE overtakes its first response with a To tag, so it belongs to no dialog",
-        )
-        for simulation, seeds in (
-            ("billing", {159360879304: 2, 78436368897: 2}),
-            ("billing --replays", {159360879304: 2}),
-        )
     ),
 )
 

@@ -20,7 +20,7 @@ from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.encoding.header import has_flag, read_answered_ms
 from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.dialog.encoding.record import is_record_well_formed
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED

@@ -12,7 +12,7 @@ from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S
 from loadtests.reliability.ledger.agent import Leg
 from loadtests.reliability.ledger.audio import Period, Reception, find_silences, subtract
-from loadtests.reliability.ledger.cdr_audit import PING_INTERVAL_S, Cdr, Course, find_cdr_violations
+from loadtests.reliability.ledger.cdr_audit import PING_INTERVAL_S, Cdr, find_cdr_violations
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, Call, SimulatedTraffic
 from loadtests.reliability.ledger.violations import Excuse, Kind, Violation, apply_excuses
@@ -74,8 +74,7 @@ def audit_traffic(
             found.append(
                 Violation(f"for {silence_s:.1f} s that no failed relay explains ({periods})", call, Kind.SILENT)
             )
-        is_unreplicated = any(each.interrupts_replication and each.applies_to(original) for each in excuses)
-        found += find_cdr_violations(call, cdrs[call], Course(has_failed, is_unreplicated))
+        found += find_cdr_violations(call, cdrs[call], has_failed)
     return AuditResult(*apply_excuses(found, excuses), len(all_cdrs) - len(merged))
 
 

@@ -9,13 +9,14 @@
 | Both parties received RTP | Reports no missing audio |
 | Both parties had left the call | Lasts no longer |
 
-If the node that forwarded a 2xx could not tell its peer, the answer may have the time of a retransmission of that 2xx.
+The answer may have the time of a retransmitted 2xx only if the CDR says that it is inferred, and within its margin.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from math import inf
+from typing import Any, Final
 
 from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Leg
 from loadtests.reliability.ledger.traffic import CARRIERS, Call
@@ -29,15 +30,11 @@ _AUDIO_CAUSES: Final = ("no_audio", "one_way_audio")
 _MAX_AUDIO_PAUSE_S: Final = 8.0  # the server reports audio that stopped ten seconds early
 
 
-class Course(NamedTuple):
-    """What decides which of a call's messages mark its answer and its end."""
+def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool) -> Iterator[Violation]:
+    """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties observed.
 
-    has_failed: bool  # it did not go as planned, so a party may have left it at any time
-    is_unreplicated: bool  # one node may lack what the other has seen
-
-
-def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], course: Course) -> Iterator[Violation]:
-    """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties observed."""
+    `has_failed` is True if the call did not go as planned, so that a party may have left it at any time.
+    """
     late_answers = _select_late_answers(call, cdrs)
     own_cdrs = [cdr for cdr in cdrs if cdr not in late_answers] or late_answers
     if len(own_cdrs) > 1:
@@ -45,7 +42,7 @@ def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], course: Course) -> Iter
     elif not own_cdrs and call.callees:
         yield Violation("", call, Kind.CDR_MISSING)
     elif own_cdrs:
-        for error in _find_errors(call, own_cdrs[0], course):
+        for error in _find_errors(call, own_cdrs[0], has_failed):
             yield Violation(f"{error}, but it says {_summarize(own_cdrs[0])}", call, Kind.CDR_WRONG)
 
 
@@ -58,7 +55,7 @@ def _select_late_answers(call: Call, cdrs: Sequence[Cdr]) -> list[Cdr]:
     return [*by_gateway.values()][: max(spare_answers, 0)]
 
 
-def _find_errors(call: Call, cdr: Cdr, course: Course) -> Iterator[str]:
+def _find_errors(call: Call, cdr: Cdr, has_failed: bool) -> Iterator[str]:
     is_answered = cdr["code"] == 200 and bool(call.answered_legs)
     payer = call.find_payer(_find_billed_callee(call, cdr).agent.role if is_answered else "")
     # An unanswered call may have ended while it was forwarded.
@@ -74,7 +71,7 @@ def _find_errors(call: Call, cdr: Cdr, course: Course) -> Iterator[str]:
         yield from _find_routing_errors(call, callee, cdr)
         if cdr.get("cause") in _AUDIO_CAUSES and _had_two_way_audio(call, callee):
             yield "both parties had audio"
-        shortest_s, longest_s = _bound_duration_s(call, callee, cdr, course)
+        shortest_s, longest_s = _bound_duration_s(call, callee, cdr, has_failed)
         if not shortest_s - _DURATION_TOLERANCE_S <= cdr["duration"] <= longest_s + _DURATION_TOLERANCE_S:
             yield f"the call lasted {shortest_s:.1f} to {longest_s:.1f} s"
 
@@ -115,22 +112,22 @@ def _had_two_way_audio(call: Call, callee: Leg) -> bool:
     return len(heard_until) == 2 and min(heard_until) > max(leg.ended_at for leg in legs) - _MAX_AUDIO_PAUSE_S
 
 
-def _bound_duration_s(call: Call, callee: Leg, cdr: Cdr, course: Course) -> tuple[float, float]:
+def _bound_duration_s(call: Call, callee: Leg, cdr: Cdr, has_failed: bool) -> tuple[float, float]:
     """Return the shortest and the longest duration that agree with the parties' messages."""
     original = call.call_before_transfer or call
     target = original.transfer_target_call
     legs = [*filter(None, [original.caller]), callee, *(target.answered_legs if target else ())]
     longest_s = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs) - callee.final_response_at
     if not all(leg.ended_at for leg in legs):
-        longest_s = float("inf")  # the ledger reports that leg
+        longest_s = inf  # the ledger reports that leg
     is_confirmed = callee.first_acked_at if call.caller is None else call.caller.invite_final_status == 200
     if not is_confirmed:
         return 0.0, longest_s
     confirmed_at = callee.first_acked_at if call.caller is None else call.caller.final_response_at
-    if course.is_unreplicated:
-        confirmed_at = max(confirmed_at, callee.last_acked_at)
+    if "answer" in cdr.get("inferred", ()):
+        confirmed_at += min(max(callee.last_acked_at - confirmed_at, 0.0), cdr.get("answer_margin", inf))
     left_at = original.hung_up_at
-    if course.has_failed:
+    if has_failed:
         left_at = min((leg.ended_at for leg in legs if leg.ended_at), default=0.0)
     if "end" in cdr.get("inferred", ()) and not any(leg.bye_status == 200 for leg in legs):
         left_at -= PING_INTERVAL_S  # without a BYE, the call is billed until its last ping (rule R32)

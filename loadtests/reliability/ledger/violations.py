@@ -60,7 +60,6 @@ class Excuse:
     name: str
     kinds: frozenset[Kind]
     applies_to: Callable[[Call], bool]  # gets the original call of a transfer
-    interrupts_replication: bool = False  # a node may then have seen only a retransmission of the call's 2xx
 
     def __post_init__(self) -> None:
         if forbidden := self.kinds & {*CDR_KINDS, Kind.LEFT_OPEN, Kind.OTHER}:
@@ -74,14 +73,12 @@ class Excuse:
 
 def excuse_unreplicated_change(applies_to: Callable[[Call], bool]) -> Excuse:
     """Return the excuse for a call that changed just before its node was cut off, so that the peer lacks the change."""
-    return Excuse("unreplicated change", SIGNALLING_KINDS | {Kind.SILENT}, applies_to, interrupts_replication=True)
+    return Excuse("unreplicated change", SIGNALLING_KINDS | {Kind.SILENT}, applies_to)
 
 
 def excuse_split_brain(applies_to: Callable[[Call], bool]) -> Excuse:
     """Return the excuse for a call that both nodes handled while they could not reach each other."""
-    return Excuse(
-        "split brain", SIGNALLING_KINDS | {Kind.SILENT, Kind.DROPPED}, applies_to, interrupts_replication=True
-    )
+    return Excuse("split brain", SIGNALLING_KINDS | {Kind.SILENT, Kind.DROPPED}, applies_to)
 
 
 def excuse_lost_messages(applies_to: Callable[[Call], bool]) -> Excuse:

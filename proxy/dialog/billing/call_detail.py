@@ -11,10 +11,11 @@ import cython
 import orjson
 
 from proxy.dialog.billing.account import read_caller_account
+from proxy.dialog.billing.answer_margin import MAX_ANSWER_MARGIN_MS
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
 from proxy.dialog.billing.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
-from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
+from proxy.dialog.encoding.decoded import DialogRecord, decode_numbers, encode_dialog_record
 from proxy.dialog.encoding.fields import read_optional_field_value
 from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
 from proxy.dialog.encoding.layout import (
@@ -27,9 +28,11 @@ from proxy.dialog.encoding.layout import (
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
     FLAG_ANSWER_INFERRED_FROM_BYE,
+    FLAG_END_AT_LAST_SEEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_UNCONFIRMED,
     FLAG_RECORDED,
+    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     GATEWAY_BYE_PENDING_FLAGS,
@@ -48,6 +51,7 @@ from proxy.dialog.encoding.layout import (
     VARIABLES_INDEX,
 )
 from proxy.dialog.encoding.optional_fields import (
+    ANSWER_MARGIN_FIELD,
     ATTEST_FIELD,
     BRIDGE_FIELD,
     CALLED_NUMBER_FIELD,
@@ -259,15 +263,26 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         line.add(b',"siprec":' + format_recording_for_cdr(encoded_dialog))
     if flags & FLAG_END_UNCONFIRMED or flags & GATEWAY_BYE_PENDING_FLAGS == GATEWAY_BYE_PENDING_FLAGS:
         line.add(b',"unconfirmed":true')
-    if flags & FLAG_ANSWER_INFERRED_FROM_BYE:
-        line.add(
-            b',"inferred":["answer","end"]' if flags & FLAG_END_INFERRED_FROM_TIMEOUT else b',"inferred":["answer"]'
-        )
-    elif flags & FLAG_END_INFERRED_FROM_TIMEOUT:
-        line.add(b',"inferred":["end"]')
-    elif cause and get_u16(p, END_REASON_OFFSET) == EndReason.SETUP_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET):
-        line.add(b',"inferred":["end"]')  # the server has missed the final response, which may have been a 2xx
+    is_end_inferred = flags & FLAG_END_INFERRED_FROM_TIMEOUT != 0
+    if cause and get_u16(p, END_REASON_OFFSET) == EndReason.SETUP_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET):
+        is_end_inferred = True  # the server has missed the final response, which may have been a 2xx
+    margin = read_optional_field_value(encoded_dialog, ANSWER_MARGIN_FIELD)
+    if is_end_inferred or margin or flags & FLAG_ANSWER_INFERRED_FROM_BYE:
+        _add_inferences_to_cdr(flags, margin, is_end_inferred)
     return 0
+
+
+def _add_inferences_to_cdr(flags: int, margin: bytes, is_end_inferred: bool) -> None:
+    """Append the fields that say which times no message proves. `margin` is the stored margin of the answer."""
+    is_answer_missed = flags & FLAG_ANSWER_INFERRED_FROM_BYE
+    names = [b'"answer"'] if is_answer_missed or margin else []
+    _cdr_buffer.add(b',"inferred":[%b]' % b",".join([*names, b'"end"'] if is_end_inferred else names))
+    if margin and not is_answer_missed:
+        _add_seconds_to_cdr(b',"answer_margin":', min(decode_numbers(margin, 1)[0], MAX_ANSWER_MARGIN_MS))
+    if is_end_inferred and flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
+        _cdr_buffer.add(b',"end_basis":"isolated"')
+    elif is_end_inferred and flags & FLAG_END_AT_LAST_SEEN:
+        _cdr_buffer.add(b',"end_basis":"last_seen"')
 
 
 def format_forwards(stored: bytes) -> bytes:

@@ -115,3 +115,11 @@ class CallDetailRecord(TypedDict):
     """`answer`, `end` or both, if no message proves them: [the gateway lost the call](#agreement-with-the-carrier),
     the server [missed the call's end](#calls-that-end-during-an-outage), or
     [a cluster node concluded them](#cdrs-in-a-cluster)."""
+
+    answer_margin: NotRequired[float]
+    """With an inferred `answer` just after a failover: the seconds by which the callee may have answered earlier,
+    because the new node may have seen only a retransmission of its 2xx."""
+
+    end_basis: NotRequired[str]
+    """With an inferred `end`: `last_seen` if that is the call's last sign of life, or `isolated` if the node was cut
+    off from the network when it gave the call up."""

@@ -11,16 +11,24 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from proxy.dialog.billing.call_end import END_RANK_BITS, rank_end, read_ranked_end
+from proxy.dialog.encoding.layout import (
+    FLAG_END_AT_LAST_SEEN,
+    FLAG_END_INFERRED_FROM_TIMEOUT,
+    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
+)
 from proxy.dialog.replication.call_identity import MAX_START_DIFFERENCE_MS, CallTimes, is_same_call
+from proxy.dialog.replication.outcome_certainty import EndEvidence, rate_end
+from proxy.dialog.states import END_REASON_TEXTS, EndReason
 
 CdrFields = Mapping[str, Any]
 
 _MAX_CALL_END_TIME_MS: Final = (1 << 48) - 1
-_CERTAINTY_SHIFT: Final = 48  # the position of the certainty in a rank
-# The parts of a certainty.
-_ANSWERED: Final = 4
-_ANSWER_OBSERVED: Final = 2
-_END_OBSERVED: Final = 1
+# The parts of a rank above that of the end.
+_ANSWER_OBSERVED: Final = 1 << END_RANK_BITS
+_ANSWERED: Final = 2 << END_RANK_BITS
+_REASON_BY_TEXT: Final = {text: reason for reason, text in END_REASON_TEXTS.items()}
+_FLAG_BY_END_BASIS: Final = {"isolated": FLAG_TIMED_OUT_WHILE_NODE_ISOLATED, "last_seen": FLAG_END_AT_LAST_SEEN}
 
 
 class CdrSummary(NamedTuple):
@@ -33,9 +41,9 @@ class CdrSummary(NamedTuple):
     @property
     def times(self) -> CallTimes:
         """The times that `is_same_call` compares."""
-        certainty = self.rank >> _CERTAINTY_SHIFT
-        has_hung_up = certainty & _ANSWERED and certainty & _END_OBSERVED
-        return CallTimes(self.start_ms, end_ms_of_rank(self.rank) if has_hung_up else 0)
+        evidence, end_ms = read_ranked_end(self.rank)
+        has_hung_up = self.rank & _ANSWERED and evidence == EndEvidence.OBSERVED
+        return CallTimes(self.start_ms, end_ms if has_hung_up else 0)
 
 
 def parse_cdr_line(line: bytes) -> CdrFields:
@@ -66,32 +74,34 @@ def call_key_of_cdr(cdr: CdrFields) -> str:
     return f"{number} {cdr.get('caller_tag', '')} {cdr.get('call_id', cdr['did'])}"
 
 
-def _outcome_certainty(cdr: CdrFields) -> int:
-    """Return how reliable a CDR's account of its call is, as a score from 0 to 7, for choosing
-    between duplicate CDRs. An answered call scores 4, an observed answer time adds 2, and an end
-    that was not a timeout adds 1.
-    """
-    inferred = cdr.get("inferred") or ()
-    is_answered = cdr.get("answer") is not None
-    # Earlier versions have no `inferred` field. They give a missed answer the time of the BYE.
-    has_answer_time = is_answered and "answer" not in inferred and cdr["answer"] != cdr.get("end")
-    is_timeout = "end" in inferred or cdr.get("code") == 408
-    parts = (_ANSWERED, is_answered), (_ANSWER_OBSERVED, has_answer_time), (_END_OBSERVED, not is_timeout)
-    return sum(score for score, applies in parts if applies)
+def _rank_answer(cdr: CdrFields) -> int:
+    if cdr.get("answer") is None:
+        return 0
+    if "answer" in (cdr.get("inferred") or ()):
+        is_observed = "answer_margin" in cdr  # then only its time is in doubt
+    else:  # Earlier versions have no `inferred` field. They give a missed answer the time of the BYE.
+        is_observed = cdr["answer"] != cdr.get("end") or "end_basis" in cdr
+    return _ANSWERED | (_ANSWER_OBSERVED if is_observed else 0)
+
+
+def _rate_end(cdr: CdrFields) -> int:
+    if "end" not in (cdr.get("inferred") or ()) and cdr.get("code") != 408:
+        return EndEvidence.OBSERVED
+    flags = FLAG_END_INFERRED_FROM_TIMEOUT | _FLAG_BY_END_BASIS.get(str(cdr.get("end_basis")), 0)
+    return rate_end(_REASON_BY_TEXT.get(str(cdr.get("reason")), EndReason.NONE), flags)
 
 
 def rank_duplicate_cdr(cdr: CdrFields) -> int:
     """Return the sort key among duplicate CDRs of one call; the highest supersedes the others.
 
-    The CDR with the more certain outcome ranks higher, and then the one with the earlier end.
+    The CDR with the more certain answer ranks higher, and then the one with the better end.
     """
-    end_ms = round(float(cdr.get("end") or 0) * 1_000)
-    return _outcome_certainty(cdr) << _CERTAINTY_SHIFT | _MAX_CALL_END_TIME_MS - end_ms
+    return _rank_answer(cdr) | rank_end(_rate_end(cdr), round(float(cdr.get("end") or 0) * 1_000))
 
 
 def end_ms_of_rank(rank: int) -> int:
     """Return the end time of the CDR that has this rank."""
-    return _MAX_CALL_END_TIME_MS - (rank & _MAX_CALL_END_TIME_MS)
+    return read_ranked_end(rank)[1]
 
 
 def summarize_cdr(cdr: CdrFields) -> CdrSummary:

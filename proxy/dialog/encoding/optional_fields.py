@@ -21,6 +21,7 @@ class MergeRule(Enum):
     WITH_END_TIME = 5  # if the call ends by a BYE that only the loser has seen
     EITHER = 6  # if only the loser has it
     WITH_MOVE = 7  # if both have seen the 2xx, and only the loser has moved the media; so do those of `WITH_SDP_ANSWER`
+    LATEST = 8  # if its decimal time is later, or is the same and has a mark after a space
 
 
 MERGE_RULE_BY_FIELD: Final[dict[bytes, MergeRule]] = {}
@@ -69,9 +70,12 @@ FAILED_ATTEMPTS_FIELD: Final = _declare(b"attempts")  # JSON, as in the CDR
 CALLER_REASON_FIELD: Final = _declare(b"caller_reason")  # the Reason header of the caller's BYE or CANCEL
 CALLEE_REASON_FIELD: Final = _declare(b"callee_reason")  # the Reason header of the callee's BYE
 BYE_RETRIES_FIELD: Final = _declare(b"retries")  # see `ByeRetries`
-LAST_SEEN_FIELD: Final = _declare(b"seen")  # see last_seen.py
+LAST_SEEN_FIELD: Final = _declare(b"seen", MergeRule.LATEST)  # see last_seen.py
 # the milliseconds from the answer until `mark_call_abandoned`, so that a step of the system clock does not affect it
 END_REQUESTED_FIELD: Final = _declare(b"end_requested")
+# the milliseconds by which the answer may have been earlier, through a peer (answer_margin.py)
+ANSWER_MARGIN_FIELD: Final = _declare(b"margin", MergeRule.WITH_ANSWER_TIME)
+STRAY_BYE_FIELD: Final = _declare(b"stray_bye")  # the From tag of a BYE that has overtaken its sender's first To tag
 
 # The total adjustment of the system clock at each of the call's times (clock_steps.py)
 CLOCK_ADJUSTMENT_AT_CALL_START_FIELD: Final = _declare(b"start_step")
@@ -83,7 +87,8 @@ CLOCK_ADJUSTMENT_AT_CALL_END_FIELD: Final = _declare(b"end_step", MergeRule.WITH
 SETUP_STATE_FIELD: Final = _declare(b"branches", MergeRule.WITH_2XX)
 FAILURE_RESPONSE_FIELD: Final = _declare(b"response")  # the failure response and its destination
 PENDING_CANCELS_FIELD: Final = _declare(b"cancels")  # the CANCELs of the branches that may still ring
-PENDING_BYE_FIELD: Final = _declare(b"bye")  # the Unix time of a party's BYE that has no final response yet
+# the Unix time of a party's last BYE, with a mark once that has its final response
+PENDING_BYE_FIELD: Final = _declare(b"bye", MergeRule.LATEST)
 ANY_DIALOG_ID_FIELD: Final = _declare(b"any_did")  # set if the parties may use the Record-Route of a failed node
 ROUTED_TWICE_FIELD: Final = _declare(b"twice", MergeRule.EITHER)  # set if two nodes have each anchored the INVITE
 ADDRESS_CHANGES_FIELD: Final = _declare(b"readdressed")  # see reachability.py

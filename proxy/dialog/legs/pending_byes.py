@@ -126,8 +126,9 @@ def mark_bye_as_completed(party: Party, now: int, intervals: DialogTimerSettings
     if status == 200:
         record.flags &= ~layout.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
         # The call lasted until this BYE, unless the other party had already gone.
-        if record.end_reason not in PING_END_REASONS and not party.other.is_billing_gateway():
-            record.flags &= ~layout.FLAG_END_INFERRED_FROM_TIMEOUT
+        other = party.other
+        if record.end_reason not in PING_END_REASONS and not (other.is_billing_gateway() and other.is_in_call):
+            record.flags &= ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS
     pending = [each.is_gateway() for each in list_pending_byes(record)]
     if not any(pending):
         record.flags &= ~layout.FLAG_GATEWAY_BYE_PENDING

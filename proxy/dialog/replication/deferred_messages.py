@@ -32,6 +32,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from proxy.dialog.billing.call_end import CallEnd, observe_end
 from proxy.dialog.billing.clock_steps import decode_clock_step, encode_clock_step, read_system_clock_jump_ms
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.encoding import layout
@@ -49,7 +50,7 @@ from proxy.dialog.encoding.record_checks import is_valid_dialog_key
 from proxy.dialog.legs.cseq_shift import set_initial_cseq_shift
 from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.states import PING_END_REASONS, DialogEvent, DialogState, EndReason
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
     apply_ack_to_dialog,
@@ -60,7 +61,7 @@ from proxy.dialog.transitions import (
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 
 _DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
@@ -392,7 +393,7 @@ def _copy_updated_for_ack_or_bye(
         payload = _copy_with_answer_time(payload, leg, unmatched.time_ms)
         return apply_ack_to_dialog(payload, store, leg, False, False) or bytearray(payload)
     if is_answered and has_ended:
-        return _copy_with_end_time_of_bye(payload, leg, unmatched)
+        return None if is_ack else _copy_with_observed_bye(payload, unmatched)
     if has_ended and not _proves_ended_call_was_answered(payload, unmatched):
         return None
     if leg < 0:
@@ -479,26 +480,16 @@ def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> byt
     return bytes(draft)
 
 
-def _copy_with_end_time_of_bye(payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog) -> bytearray | None:
-    """Return a copy of an ended call's record with the arrival time of the BYE `unmatched` as its end.
+def _copy_with_observed_bye(payload: bytes, bye: MessageAwaitingDialog) -> bytearray | None:
+    """Return a copy of an ended call's record that ends with this BYE, or None if the recorded end stays.
 
-    The BYE counts if it is older than the recorded end. If a failed ping has ended the call, the recorded end is only
-    its last recorded activity, so a later BYE counts too, provided that it was accepted. The result is None otherwise,
-    and if the leg at `leg_offset` was not the last to end.
+    The BYE must belong to the leg that ended last. One that came after the recorded end must have been accepted,
+    because it shows nothing otherwise.
     """
-    flags = get_u32(payload, layout.FLAGS_OFFSET)
-    is_last = get_u64(payload, leg_offset + layout.LEG_ENDED_MS_OFFSET) == get_u64(payload, layout.ENDED_MS_OFFSET)
-    is_older = _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-    explains_failed_ping = (
-        200 <= unmatched.status < 300 and get_u16(payload, layout.END_REASON_OFFSET) in PING_END_REASONS
-    )
-    if unmatched.dialog_event != DialogEvent.BYE or not is_last or not (is_older or explains_failed_ping):
-        return None
-    reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE
-    draft = bytearray(payload)
-    put_u64(draft, layout.ENDED_MS_OFFSET, unmatched.time_ms)
-    put_u16(draft, layout.END_REASON_OFFSET, reason)
-    put_u64(draft, leg_offset + layout.LEG_ENDED_MS_OFFSET, unmatched.time_ms)
-    put_u16(draft, leg_offset + layout.LEG_END_REASON_OFFSET, reason)
-    put_u32(draft, layout.FLAGS_OFFSET, flags & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
-    return draft
+    call = DialogView(b"", payload)
+    leg = call.find_party(bye.callee_tag)
+    assert leg is not None
+    end = CallEnd.from_bye(bye.time_ms, bye.wall_clock_adjustment_ms, bye.from_caller, has_response=True)
+    is_evidence = bye.status < 300 or end.steady_time_ms < CallEnd.from_record(call).steady_time_ms
+    is_changed = is_evidence and leg.ended_at_ms == call.ended_ms and observe_end(call, end, [leg])
+    return bytearray(call.encoded_record) if is_changed else None

@@ -2,17 +2,18 @@ cimport cython
 
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
-cdef int ANSWERED_MS_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, STATE_OFFSET
+cdef int ANSWERED_MS_OFFSET, END_REASON_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, STATE_OFFSET
 cdef int DIALOG_STATE_DELETED
 cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT
 cdef unsigned int FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
 cdef unsigned int FLAG_INVITE_REROUTED
 cdef unsigned int STATUS_REQUEST_TIMEOUT
-cdef int _OUTCOME_CERTAINTY_NONE, _OUTCOME_CERTAINTY_INFERRED, _OUTCOME_CERTAINTY_OBSERVED
+cdef int _ANSWER_NONE, _ANSWER_INFERRED, _ANSWER_OBSERVED, _END_ISOLATED, _END_TIMEOUT, _END_OBSERVED
 
+cpdef int rate_end(int reason, unsigned int flags) except -1
 @cython.locals(p="const unsigned char *")
 cpdef int confidence_that_call_was_answered(bytes encoded_dialog) except -1
-@cython.locals(p="const unsigned char *", flags="unsigned int", is_timeout=bint)
+@cython.locals(p="const unsigned char *", evidence=int, is_timeout=bint)
 cpdef int confidence_that_call_ended(bytes encoded_dialog) except -1
 cpdef bint is_answer_or_hang_up_inferred(bytes encoded_dialog) except -1
 @cython.locals(answer_rank=int, first_rank=int, second_rank=int, is_rerouted="unsigned int")

@@ -10,6 +10,8 @@ The functions here read only a record's header, so they work on tombstones too.
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 import cython
 
 from proxy.dialog.encoding.layout import (
@@ -17,13 +19,14 @@ from proxy.dialog.encoding.layout import (
     END_REASON_OFFSET,
     END_STATUS_CODE_OFFSET,
     FLAG_ANSWER_INFERRED_FROM_BYE,
+    FLAG_END_AT_LAST_SEEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_INVITE_REROUTED,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAGS_OFFSET,
     STATE_OFFSET,
 )
-from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
@@ -31,45 +34,60 @@ if not cython.compiled:
 DIALOG_STATE_DELETED = int(DialogState.DELETED)
 STATUS_REQUEST_TIMEOUT = 408
 _BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
-# How certain an answer or an end is, in ascending order.
-_OUTCOME_CERTAINTY_NONE = 0  # no answer, or an end inferred by a node that received no traffic
-_OUTCOME_CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
-_OUTCOME_CERTAINTY_OBSERVED = 2
+# How certain an answer is, in ascending order.
+_ANSWER_NONE = 0
+_ANSWER_INFERRED = 1
+_ANSWER_OBSERVED = 2
+
+
+class EndEvidence(IntEnum):
+    """What shows that a call has ended, in ascending strength. The CDR tables store these numbers."""
+
+    ISOLATED = 0  # a timeout on a node that received no traffic
+    TIMEOUT = 1  # this server has given the call up, and no party has confirmed that it lasted until then
+    LAST_SEEN = 2  # the party that bills the call had lost it, so its last sign of life counts as the end
+    UNCONFIRMED_BYE = 3  # a party has hung up, but the other one has not accepted a BYE
+    OBSERVED = 7  # a message proves the end
+
+
+_END_ISOLATED = int(EndEvidence.ISOLATED)
+_END_TIMEOUT = int(EndEvidence.TIMEOUT)
+_END_OBSERVED = int(EndEvidence.OBSERVED)
+
+
+def rate_end(reason: int, flags: int) -> int:
+    """Return the `EndEvidence` of an end with this `EndReason` and these flags of a dialog record."""
+    if not flags & FLAG_END_INFERRED_FROM_TIMEOUT:
+        return _END_TIMEOUT if reason in PING_END_REASONS else _END_OBSERVED  # a single server sets no flag for pings
+    if flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
+        return _END_ISOLATED
+    if reason in _BYE_END_REASONS:
+        return EndEvidence.UNCONFIRMED_BYE
+    return EndEvidence.LAST_SEEN if flags & FLAG_END_AT_LAST_SEEN else _END_TIMEOUT
 
 
 def confidence_that_call_was_answered(encoded_dialog: bytes) -> int:
     """Return how certain it is that a call was answered.
 
-    The result is `_OUTCOME_CERTAINTY_OBSERVED` if a node saw the 2xx or ACK,
-    `_OUTCOME_CERTAINTY_INFERRED` if the answer was only deduced from a BYE, and
-    `_OUTCOME_CERTAINTY_NONE` if no answer is recorded.
+    The result is `_ANSWER_OBSERVED` if a node saw the 2xx or ACK,
+    `_ANSWER_INFERRED` if the answer was only deduced from a BYE, and
+    `_ANSWER_NONE` if no answer is recorded.
     """
     p = encoded_dialog
     if not get_u64(p, ANSWERED_MS_OFFSET):
-        return _OUTCOME_CERTAINTY_NONE
-    return (
-        _OUTCOME_CERTAINTY_INFERRED
-        if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED_FROM_BYE
-        else _OUTCOME_CERTAINTY_OBSERVED
-    )
+        return _ANSWER_NONE
+    return _ANSWER_INFERRED if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED_FROM_BYE else _ANSWER_OBSERVED
 
 
 def confidence_that_call_ended(encoded_dialog: bytes) -> int:
-    """Return how reliably a dialog record tells how its call ended. When two nodes' records of a
-    call differ, the one with the higher result is preferred.
-
-    An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
-    ended ranks as `_OUTCOME_CERTAINTY_INFERRED`.
-    """
+    """Return the `EndEvidence` of a dialog record. A call that has not ended ranks like a timeout."""
     p = encoded_dialog
     if p[STATE_OFFSET] != DIALOG_STATE_DELETED:
-        return _OUTCOME_CERTAINTY_INFERRED
-    flags = get_u32(p, FLAGS_OFFSET)
-    if flags & FLAG_END_INFERRED_FROM_TIMEOUT:
-        return _OUTCOME_CERTAINTY_NONE if flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED else _OUTCOME_CERTAINTY_INFERRED
+        return _END_TIMEOUT
+    evidence = rate_end(get_u16(p, END_REASON_OFFSET), get_u32(p, FLAGS_OFFSET))
     # Earlier versions set no flag for their timeouts.
     is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET)
-    return _OUTCOME_CERTAINTY_INFERRED if is_timeout else _OUTCOME_CERTAINTY_OBSERVED
+    return min(evidence, _END_TIMEOUT) if is_timeout else evidence
 
 
 def is_answer_or_hang_up_inferred(encoded_dialog: bytes) -> bool:
@@ -78,8 +96,8 @@ def is_answer_or_hang_up_inferred(encoded_dialog: bytes) -> bool:
     A peer node may then have more accurate data.
     """
     return (
-        confidence_that_call_was_answered(encoded_dialog) == _OUTCOME_CERTAINTY_INFERRED
-        or confidence_that_call_ended(encoded_dialog) != _OUTCOME_CERTAINTY_OBSERVED
+        confidence_that_call_was_answered(encoded_dialog) == _ANSWER_INFERRED
+        or confidence_that_call_ended(encoded_dialog) != _END_OBSERVED
     )
 
 
@@ -97,25 +115,10 @@ def compare_dialog_copies_by_reliability(first: bytes, second: bytes) -> int:
     if answer_rank != confidence_that_call_was_answered(second):
         return answer_rank - confidence_that_call_was_answered(second)
     first_rank, second_rank = (confidence_that_call_ended(first), confidence_that_call_ended(second))
-    if answer_rank == _OUTCOME_CERTAINTY_NONE:
+    if answer_rank == _ANSWER_NONE:
         is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
         if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
             return 1 if is_rerouted else -1
-    elif (
-        first[STATE_OFFSET] != second[STATE_OFFSET]
-        and first_rank != _OUTCOME_CERTAINTY_NONE
-        and second_rank != _OUTCOME_CERTAINTY_NONE
-    ):
+    elif first[STATE_OFFSET] != second[STATE_OFFSET] and min(first_rank, second_rank) != _END_ISOLATED:
         return 0
-    elif first_rank == second_rank and first[STATE_OFFSET] == DIALOG_STATE_DELETED:
-        return _is_ended_by_party(first) - _is_ended_by_party(second)
     return first_rank - second_rank
-
-
-def _is_ended_by_party(encoded_dialog: bytes) -> bool:
-    """Return True if a BYE from the caller or the callee ended the call.
-
-    Such a record is preferred to that of a node which missed the BYE and later ended the call with
-    a BYE of its own.
-    """
-    return get_u16(encoded_dialog, END_REASON_OFFSET) in _BYE_END_REASONS

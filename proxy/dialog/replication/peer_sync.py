@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.dialog.encoding import layout as dialog_layout
 from proxy.dialog.encoding.header import clear_flags
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.shm import layout
@@ -78,6 +78,11 @@ class DialogReplicationTimestamps:
         """
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return synced_at < wall_ms + _OUTAGE_DETECTION_DELAY_MS
+
+    def complete_until_ms(self) -> int:
+        """Return a time before which the present outage of replication has not begun."""
+        synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
+        return synced_at - _OUTAGE_DETECTION_DELAY_MS
 
     def may_peer_consider_call_ringing(self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings) -> bool:
         """Return True if a call has failed on this node, but a cluster peer may still record it as ringing.

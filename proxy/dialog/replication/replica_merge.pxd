@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
+from proxy.dialog.encoding.fields cimport read_optional_field_value
 from proxy.dialog.encoding.record cimport (
     read_dialog_id,
     end_all_legs,
@@ -10,6 +11,7 @@ from proxy.dialog.encoding.record cimport (
     replace_leg_field,
 )
 from proxy.dialog.encoding.record_checks cimport is_valid_dialog_key, is_valid_dialog_record
+from proxy.dialog.encoding.tombstone cimport is_dialog_tombstone
 from proxy.dialog.replication.outcome_certainty cimport (
     compare_dialog_copies_by_reliability, confidence_that_call_was_answered,
 )
@@ -19,11 +21,12 @@ from proxy.shm.packed cimport (
 )
 
 cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET
-cdef int FLAGS_OFFSET
-cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET
-cdef int DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET
+cdef int FLAGS_OFFSET, ENDED_MS_OFFSET, END_REASON_OFFSET
+cdef tuple _LATEST_FIELDS
+cdef int LEG_COUNT_OFFSET
+cdef int DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
 cdef int REPLICATION_VERSION_OFFSET
-cdef int RECORD_HEADER_BYTES, STRING_FIELD_COUNT
+cdef int RECORD_HEADER_BYTES
 cdef int MAX_DIALOG_LEGS, LEG_HEADER_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET
 cdef int LEG_CONTACT_INDEX, LEG_DESTINATION_INDEX
 cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET, LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN
@@ -35,13 +38,8 @@ cdef int LEG_OWN_CSEQ_TO_CALLER_OFFSET
 cdef int _ENDED_DIALOG_RETENTION_S
 cdef int LEG_FLAG_2XX_MISSED
 cdef unsigned int FLAG_END_INFERRED_FROM_TIMEOUT, FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
-cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, _CDR_FLAGS_OF_DELETED_DIALOG
-cdef unsigned int _DIALOG_TIMER_NEVER_DUE
+cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN
 
-@cython.locals(draft=bytearray, p="unsigned char *", field=int)
-cpdef bytearray make_dialog_tombstone(bytes encoded_dialog)
-@cython.locals(p="const unsigned char *")
-cpdef bint is_dialog_tombstone(bytes encoded_dialog) noexcept
 @cython.locals(
     remote_value="unsigned long long", local_value="unsigned long long", did=bytes, our_did=bytes,
     outcome_order=int,
@@ -67,6 +65,9 @@ cdef bytes _copy_2xx_details_of_leg(
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
                offset=Py_ssize_t, leg=Py_ssize_t, is_ahead=bint)
 cpdef bytes _merge_ack_and_bye_state_of_legs(bytes winner, bytes loser)
+cdef bint _may_have_better_end(bytes winner, bytes loser) except -1
+@cython.locals(name=bytes, value=bytes, own_value=bytes)
+cdef bytes _merge_latest_fields(bytes winner, bytes loser)
 @cython.locals(field=int)
 cdef bint _has_higher_cseq(
     const unsigned char *winner, Py_ssize_t leg_offset, const unsigned char *loser,

@@ -9,11 +9,6 @@ node-local. Unlike an AoR with its bindings, it is not divided into separately v
 Replication uses the record's version, and treats its owner (the node that changed it last) as its
 origin.
 
-A dialog that has finally ended becomes a tombstone: a 120-byte header in state 5 (DELETED) with the
-flags `FLAG_CDR_WRITE_STARTED` and `FLAG_CDR_WRITTEN`, no legs and empty strings. It stays until
-every node has it, so that no node treats the call as live or writes its CDR again. A record in
-state 5 without `FLAG_CDR_WRITTEN` also counts as a tombstone in the checksums, but is not deleted.
-
 If two records have the same key but belong to different INVITEs, the later INVITE wins. That is the
 record with the higher creation time, or else the higher dialog ID, compared as bytes. A new INVITE
 that replaces an old record is given a higher creation time. For one dialog ID the creation time
@@ -26,7 +21,7 @@ If both records belong to the same INVITE, these rules decide, in order:
    cannot undo the answer that another node has seen. If a CDR was already written
    from the inference, a second CDR supersedes it.
 2. A record whose CDR is written wins, then one whose CDR is being written, then one
-   that a transfer has bridged.
+   that a transfer has bridged, and then the unanswered one that was forwarded more often.
 3. Version, owner and bytes decide, as in other tables.
 
 With anycast or in a split brain, two nodes may both have handled one INVITE. Their dialog IDs then
@@ -35,8 +30,9 @@ ringing record wins over one without any response.
 
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
 the loser's state for that leg. The same holds for a running transfer that only the loser knows.
-Each leg also gets the higher CSeq numbers of the two records. split_merge.py covers records with different
-answering callees, an inferred end for which the loser has the BYE, and media that only the loser has moved.
+Each leg also gets the higher CSeq numbers of the two records. The call gets the earlier answer, the better end
+(call_end.py) and the later sign of life, unless its CDR is written. split_merge.py covers records with different
+answering callees or ends, BYEs that only the loser has pending, and media that only the loser has moved.
 """
 
 from __future__ import annotations
@@ -52,7 +48,9 @@ from proxy.dialog.encoding.layout import (
     CREATED_MS_OFFSET,
     DIALOG_ID_NODE_OFFSET,
     DIALOG_ID_OFFSET,
+    END_REASON_OFFSET,
     ENDED_MS_OFFSET,
+    ENDED_ONLY_BY_TIMEOUT_FLAGS,
     FLAG_CDR_WRITE_STARTED,
     FLAG_CDR_WRITTEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
@@ -85,15 +83,10 @@ from proxy.dialog.encoding.layout import (
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
     NEXT_TIMER_CHECK_AT_S_OFFSET,
-    NO_DEADLINE,
     OWNER_NODE_OFFSET,
-    PROFILE_COUNT_OFFSET,
     RECORD_HEADER_BYTES,
-    RECORD_LENGTH_OFFSET,
     REPLICATION_VERSION_OFFSET,
     STATE_OFFSET,
-    STRING_FIELD_COUNT,
-    STRING_LENGTHS_OFFSET,
 )
 from proxy.dialog.encoding.optional_fields import (
     BRIDGE_FIELD,
@@ -115,6 +108,7 @@ from proxy.dialog.encoding.record import (
     replace_leg_field,
 )
 from proxy.dialog.encoding.record_checks import is_valid_dialog_key, is_valid_dialog_record
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.replication.call_identity import CallTimes, is_same_call
 from proxy.dialog.replication.outcome_certainty import (
     compare_dialog_copies_by_reliability,
@@ -122,12 +116,15 @@ from proxy.dialog.replication.outcome_certainty import (
 )
 from proxy.dialog.replication.split_merge import (
     CSEQ_FIELD_OFFSETS_BY_DIRECTION,
+    choose_latest,
     compare_different_answers,
+    count_forwards,
     is_late_answer,
+    with_better_end,
     with_cseqs_of_bridge,
     with_missed_forward,
     with_moved_media,
-    with_observed_end,
+    with_pending_byes,
 )
 from proxy.dialog.states import PING_END_REASONS, DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS
@@ -153,29 +150,8 @@ STATE_CONFIRMED = int(DialogState.CONFIRMED)
 STATE_DELETED = int(DialogState.DELETED)
 # how long a call that ends through a merge is kept, for late messages
 _ENDED_DIALOG_RETENTION_S = 5
-_DIALOG_TIMER_NEVER_DUE = NO_DEADLINE
 _FIELDS_BY_MERGE_RULE = {rule: list_fields_merged(rule) for rule in MergeRule}
-_CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
-
-
-def make_dialog_tombstone(encoded_dialog: bytes) -> bytearray:
-    """Return the deletion marker (tombstone) for an ended dialog, as a mutable copy of its record's header."""
-    draft = bytearray(encoded_dialog[:RECORD_HEADER_BYTES])
-    p = draft
-    p[LEG_COUNT_OFFSET] = 0
-    p[PROFILE_COUNT_OFFSET] = 0
-    put_u32(p, RECORD_LENGTH_OFFSET, RECORD_HEADER_BYTES)
-    put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, _DIALOG_TIMER_NEVER_DUE)
-    put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | _CDR_FLAGS_OF_DELETED_DIALOG)
-    for field in range(STRING_FIELD_COUNT):
-        put_u16(p, STRING_LENGTHS_OFFSET + 2 * field, 0)
-    return draft
-
-
-def is_dialog_tombstone(encoded_dialog: bytes) -> bool:
-    """Return True if a dialog record only marks a deleted call, whose CDR has been written."""
-    p = encoded_dialog
-    return p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITTEN != 0
+_LATEST_FIELDS = _FIELDS_BY_MERGE_RULE[MergeRule.LATEST]
 
 
 def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
@@ -212,6 +188,8 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
     if is_other_owner and _is_bridged(remote) != _is_bridged(local):
         return _is_bridged(remote)
+    if is_other_owner and not get_u64(remote, ANSWERED_MS_OFFSET) and count_forwards(remote) != count_forwards(local):
+        return count_forwards(remote) > count_forwards(local)
     remote_value = get_u64(remote, REPLICATION_VERSION_OFFSET)
     local_value = get_u64(local, REPLICATION_VERSION_OFFSET)
     if remote_value != local_value:
@@ -401,8 +379,7 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
     if p[LEG_COUNT_OFFSET] == 0 or not _is_same_call(winner, loser):
         return winner
     if winner[STATE_OFFSET] == STATE_DELETED:
-        is_inferred = get_u32(winner, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT and not cdr_write_status(winner)
-        return _replace_inferred_end(winner, loser) if is_inferred else winner
+        return with_better_end(winner, loser) if _may_have_better_end(winner, loser) else winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
         return winner
     if get_u32(p, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE and p[STATE_OFFSET] != STATE_DELETED:
@@ -433,10 +410,8 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
     if draft[STATE_OFFSET] != STATE_DELETED:
         return immutable_copy(draft)
     if get_u64(p, ANSWERED_MS_OFFSET):
-        put_u32(
-            draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT
-        )
-    return _copy_fields(immutable_copy(draft), loser, MergeRule.WITH_END_TIME)
+        put_u32(draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    return with_pending_byes(_copy_fields(immutable_copy(draft), loser, MergeRule.WITH_END_TIME), winner, loser)
 
 
 def _mark_second_media_session(winner: bytes, loser: bytes) -> bytes:
@@ -450,9 +425,28 @@ def _mark_second_media_session(winner: bytes, loser: bytes) -> bytes:
     return winner
 
 
-def _replace_inferred_end(winner: bytes, loser: bytes) -> bytes:
-    corrected = with_observed_end(winner, loser)
-    return winner if corrected == winner else _copy_fields(corrected, loser, MergeRule.WITH_END_TIME)
+def _may_have_better_end(winner: bytes, loser: bytes) -> bool:
+    """Return False if `loser` cannot change the end of the call `winner`, as in nearly every merge."""
+    if cdr_write_status(winner) or not get_u64(winner, ANSWERED_MS_OFFSET):
+        return False
+    if loser[LEG_COUNT_OFFSET] > 1:
+        return True
+    if loser[STATE_OFFSET] != STATE_DELETED:
+        return loser[RECORD_HEADER_BYTES + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN != 0
+    is_same_time = get_u64(loser, ENDED_MS_OFFSET) == get_u64(winner, ENDED_MS_OFFSET)
+    return not is_same_time or get_u16(loser, END_REASON_OFFSET) != get_u16(winner, END_REASON_OFFSET)
+
+
+def _merge_latest_fields(winner: bytes, loser: bytes) -> bytes:
+    """Return `winner` with the later of the two values of each field that has `MergeRule.LATEST`."""
+    if cdr_write_status(winner) or loser[LEG_COUNT_OFFSET] == 0 or not _is_same_call(winner, loser):
+        return winner
+    for name in _LATEST_FIELDS:
+        value = read_optional_field_value(loser, name)
+        own_value = read_optional_field_value(winner, name) if value else value
+        if value != own_value:
+            winner = copy_with_optional_field(winner, name, choose_latest(value, own_value))
+    return winner
 
 
 def _add_missed_transfer(winner: bytes, loser: bytes) -> bytes:
@@ -669,7 +663,7 @@ class DialogCodec(RecordCodec):
             forwards = read_optional_field_value(loser, FORWARDS_FIELD)
             if forwards and _is_same_call(winner, loser):
                 winner = with_missed_forward(winner, loser)
-        return _mark_second_media_session(winner, loser)
+        return _mark_second_media_session(_merge_latest_fields(winner, loser), loser)
 
     def copy_without_expired_entries(
         self, record_data: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int

@@ -9,6 +9,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+from proxy.dialog.billing.call_end import CallEnd, observe_end
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.encoding.header import leg_offset_at
@@ -26,9 +27,11 @@ from proxy.dialog.encoding.optional_fields import (
 )
 from proxy.dialog.encoding.record import find_leg_offset, read_leg_field
 from proxy.dialog.feature_state.bridge import Bridge
+from proxy.dialog.legs.pending_byes import list_pending_byes, mark_bye_pending, pending_bye_flag
 from proxy.dialog.states import DialogState
+from proxy.dialog.view import DialogView, Party
 from proxy.errors import CorruptRecord
-from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+from proxy.shm.little_endian import get_u32, get_u64, put_u32
 from proxy.shm.named_values import decode_pairs
 
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
@@ -142,31 +145,57 @@ def with_moved_media(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> b
     return winner
 
 
-def with_observed_end(winner: bytes, loser: bytes) -> bytes:
-    """Return `winner`, whose end is inferred, with the time of the BYE that only `loser` has; else `winner` itself."""
-    if get_u32(loser, layout.FLAGS_OFFSET) & layout.FLAG_END_INFERRED_FROM_TIMEOUT:
-        return winner
-    for tag, leg in _find_answered_legs(winner).items():
-        is_last = get_u64(winner, leg + layout.LEG_ENDED_MS_OFFSET) == get_u64(winner, layout.ENDED_MS_OFFSET)
-        other = find_leg_offset(loser, tag)
-        if not is_last or other < 0:
+def with_better_end(winner: bytes, loser: bytes) -> bytes:
+    """Return the ended record `winner` with the loser's end of its last leg, if that ranks higher (call_end.py)."""
+    call, other = DialogView(b"", winner), DialogView(b"", loser)
+    for leg in call.callees:
+        other_leg = other.find_party(leg.tag)
+        if other_leg is None or not leg.answered_at_ms or leg.ended_at_ms != call.ended_ms:
             continue
-        ended_ms = get_u64(loser, other + layout.LEG_ENDED_MS_OFFSET)
-        # A BYE of the loser's node itself, as at the end of a bridged call, shows only that the call lasted until then.
-        if _read_bye_ms(loser, other) or ended_ms > get_u64(winner, layout.ENDED_MS_OFFSET):
-            return _with_bye(winner, leg, ended_ms, get_u16(loser, other + layout.LEG_END_REASON_OFFSET))
-    return winner
+        end = _read_end_of_leg(other_leg, call.ended_ms)
+        if end is not None and not _is_outlasted(leg, end) and observe_end(call, end, [leg]):
+            leg.flags |= other_leg.flags & layout.LEG_FLAG_BYE_SEEN
+            break
+    return call.encoded_record
 
 
-def _with_bye(record: bytes, leg: int, bye_ms: int, reason: int) -> bytes:
-    draft = bytearray(record)
-    put_u64(draft, layout.ENDED_MS_OFFSET, bye_ms)
-    put_u16(draft, layout.END_REASON_OFFSET, reason)
-    put_u32(draft, layout.FLAGS_OFFSET, get_u32(record, layout.FLAGS_OFFSET) & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
-    put_u64(draft, leg + layout.LEG_ENDED_MS_OFFSET, bye_ms)
-    put_u16(draft, leg + layout.LEG_END_REASON_OFFSET, reason)
-    draft[leg + layout.LEG_FLAGS_OFFSET] |= layout.LEG_FLAG_BYE_SEEN
-    return bytes(draft)
+def _is_outlasted(leg: Party, end: CallEnd) -> bool:
+    """Return True if another answered leg of the call has lasted beyond this end of `leg`."""
+    others = (each for each in leg.dialog.callees if each.answered_at_ms and each.tag != leg.tag)
+    return any(each.ended_at_ms > end.time_ms for each in others)
+
+
+def _read_end_of_leg(leg: Party, known_end_ms: int) -> CallEnd | None:
+    """Return what a record shows about the end of a leg that another node knows to be answered; None if nothing."""
+    call = leg.dialog
+    end = CallEnd.from_record(call)
+    if not call.is_live and leg.answered_at_ms and leg.ended_at_ms == call.ended_ms:
+        return end
+    # A BYE of that node itself, as at the end of a bridged call, shows only that the leg lasted until then.
+    is_evidence = leg.flags & layout.LEG_FLAG_BYE_SEEN or leg.ended_at_ms > known_end_ms
+    if not is_evidence or call.has_flag(layout.FLAG_END_INFERRED_FROM_TIMEOUT):
+        return None
+    return CallEnd(leg.ended_at_ms, end.clock_step_ms, leg.end_reason)
+
+
+def with_pending_byes(merged: bytes, winner: bytes, loser: bytes) -> bytes:
+    """Return `merged` with the loser's pending BYEs, of which the node of the live record `winner` knew nothing."""
+    call, live, ended = (DialogView(b"", each) for each in (merged, winner, loser))
+    for pending in list_pending_byes(ended):
+        party = call.find_party(pending.callee_tag, pending.is_caller)
+        before = live.find_party(pending.callee_tag, pending.is_caller)
+        if party is None or before is None or not before.is_confirmed or not party.is_in_call:
+            continue
+        if before.own_cseq >= pending.own_cseq:  # the winner's node has used the BYE's CSeq
+            mark_bye_pending(party)
+        party.flags |= pending_bye_flag(party)
+        call.flags |= ended.flags & (layout.GATEWAY_BYE_PENDING_FLAGS | layout.FLAG_END_REQUESTED)
+    return call.encoded_record
+
+
+def choose_latest(first: bytes, second: bytes) -> bytes:
+    """Return the later of two values of a field with `MergeRule.LATEST`."""
+    return max(first, second, key=lambda value: (len(value.partition(b" ")[0]), value))
 
 
 def lacks_number_of_gateway(record: bytes) -> bool:
@@ -182,14 +211,18 @@ def lacks_number_of_gateway(record: bytes) -> bool:
     )
 
 
+def count_forwards(record: bytes) -> int:
+    """Return how often the policy has forwarded a call, or has tried to."""
+    return len(decode_pairs(read_optional_field_value(record, FORWARDS_FIELD)))
+
+
 def with_missed_forward(winner: bytes, loser: bytes) -> bytes:
     """Return the answered record `winner` with the payer of a forward that only the node of `loser` knows.
 
     That node has forwarded the call to a gateway, and the other one has received the gateway's 2xx.
     """
-    known, forwards = (decode_pairs(read_optional_field_value(each, FORWARDS_FIELD)) for each in (winner, loser))
     answered_by, called = (read_optional_field_value(each, GATEWAYS_TRIED_FIELD).split() for each in (winner, loser))
-    if len(forwards) <= len(known) or not answered_by or answered_by[-1] not in called:
+    if count_forwards(loser) <= count_forwards(winner) or not answered_by or answered_by[-1] not in called:
         return winner
     names = [FORWARDS_FIELD, FORWARDED_BY_FIELD]
     if answered_by[-1] == called[-1] and not read_optional_field_value(winner, CALLED_NUMBER_FIELD):

@@ -4,7 +4,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.encoding.header cimport read_created_ms
 from proxy.dialog.encoding.record cimport is_record_well_formed, read_dialog_string
 from proxy.dialog.replication.outcome_certainty cimport is_answer_or_hang_up_inferred
-from proxy.dialog.replication.replica_merge cimport is_dialog_tombstone
+from proxy.dialog.encoding.tombstone cimport is_dialog_tombstone
 from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32

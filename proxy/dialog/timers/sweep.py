@@ -23,6 +23,7 @@ from proxy.dialog.encoding.layout import (
     STATE_OFFSET,
 )
 from proxy.dialog.encoding.record import is_record_well_formed, read_dialog_string
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.replication.call_identity import MAX_START_DIFFERENCE_MS
 from proxy.dialog.replication.deferred_messages import (
     MAX_DIALOG_TABLE_FILL_FRACTION,
@@ -32,7 +33,6 @@ from proxy.dialog.replication.deferred_messages import (
 )
 from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.replication.split_merge import lacks_number_of_gateway
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version

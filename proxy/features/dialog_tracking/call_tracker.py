@@ -113,6 +113,8 @@ class CallTracker(DialogObserver):
             dialog = self.find_dialog(forwarding_state)
             if dialog is not None:
                 return self.on_in_dialog_request(forwarding_state, dialog)
+            if forwarding_state.message.method == "BYE":
+                self._on_unmatched_bye(forwarding_state.message)
             if forwarding_state.dialog_id:
                 apply_cseq_offset_stored_in_route(self.dialog_tracker, forwarding_state)
             return 0
@@ -224,9 +226,14 @@ class CallTracker(DialogObserver):
                 dialog.on_failure(status)
         elif status >= 400 and status not in CHALLENGE_STATUSES and forwarding_state.message.method == "BYE":
             dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
-            if dialog is not None and dialog.has_gateway() and is_hang_up(forwarding_state, dialog):
+            if dialog is None:
+                self._on_unmatched_bye(forwarding_state.message)
+            elif dialog.has_gateway() and is_hang_up(forwarding_state, dialog):
                 reason = EndReason.DOWNSTREAM_BYE if dialog.from_caller else EndReason.UPSTREAM_BYE
                 self.sender.end_call(dialog, reason)
+
+    def _on_unmatched_bye(self, bye: Message) -> None:
+        self.byes.on_unmatched_bye(self.dialog_tracker.get_dialog(dialog_key(bye.call_id, bye.to_tag)), bye.from_tag)
 
     # -- stateless forwarding ---------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import ClassVar, Final
 
 import orjson
 
+from proxy.dialog.billing.call_end import observe_earlier_end
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.decoded import decode_numbers
 from proxy.dialog.encoding.optional_fields import EARLY_MOVE_FIELD, UNFINISHED_REMEDY_FIELD
@@ -163,7 +164,8 @@ def put_move_result(call: Dialog, relay_name: str, now_ms: int) -> bool:
     stats["seconds_without_relay"] = round(stats.get("seconds_without_relay", 0) + seconds, 3)
     if move.ends_call:
         stats["lost"] = True
-        _move_end_back(call, now_ms - move.ms_without_relay(call, now_ms))
+        lost_ms = now_ms - move.ms_without_relay(call, now_ms)
+        observe_earlier_end(call, lost_ms, [callee for callee in call.callees if callee.ended_at_ms > lost_ms])
     _put_stats(call, stats)
     return True
 
@@ -197,12 +199,6 @@ def _put_stats(call: Dialog, stats: CallQualityStatsDict) -> None:
             f"then no audio {way} the {role}" for way in ("from", "to") for role in move.get(f"no_audio_{way}", ())
         ]
     call.media_summary, call.media_stats = ", ".join(parts).encode(), orjson.dumps(stats)
-
-
-def _move_end_back(call: Dialog, end_ms: int) -> None:
-    call.ended_ms = end_ms
-    for callee in call.callees:
-        callee.ended_at_ms = min(callee.ended_at_ms, max(end_ms, callee.answered_at_ms))
 
 
 def count_move_result(call: Dialog, move: MediaMove, is_completed: bool, now_ms: int) -> None:

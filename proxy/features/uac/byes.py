@@ -8,7 +8,7 @@ from typing import Final
 from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
-from proxy.dialog.billing.last_seen import decides_billed_time, move_end_to_last_seen
+from proxy.dialog.billing.last_seen import decides_billed_time, observe_lost_call
 from proxy.dialog.billing.outage import Outage, mark_unattended
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
@@ -28,7 +28,7 @@ from proxy.dialog.timers.intervals import TRANSFER_RECHECK_INTERVAL_S
 from proxy.dialog.view import DialogView, Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.dialog_client import DialogClient, DialogRequest
-from proxy.features.uac.missed_pings import move_end_to_first_missed_ping
+from proxy.features.uac.missed_pings import observe_first_missed_ping
 from proxy.limits.counters import UNCONFIRMED_CALL_ENDS
 
 DIALOG_VARIABLE_FOR_BYE_HEADERS: Final = b"end_headers"  # holds extra headers for operator-requested BYEs
@@ -133,9 +133,9 @@ class ByeSender(DialogClient):
                 dialog, DialogReplicationTimestamps(dialog.store.table).peer_lost_at_ms(self.worker.wall_ms)
             )
         if decides_billed_time(party) and self._has_ended_unseen(party, status):
-            move_end_to_last_seen(party)
+            observe_lost_call(party)
         elif status == STATUS_NO_SUCH_DIALOG and dialog.end_reason in PING_END_REASONS and not dialog.is_live:
-            move_end_to_first_missed_ping(party.other)
+            observe_first_missed_ping(party.other)
         return mark_bye_as_completed(party, now, self.timer_settings, status)
 
     def _uses_address_of_peer(self, party: Party) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.moved_phones import find_moved_party
+from proxy.dialog.billing.call_end import observe_earlier_end
 from proxy.dialog.legs.reachability import put_unreachable_since, read_address_time_ms, read_unreachable_since
 from proxy.dialog.view import Party
 from proxy.registrar.devices import arrival_time_ms
@@ -44,12 +45,12 @@ def has_missed_pings_across_failovers(worker: WorkerContext, party: Party) -> bo
     return party.is_in_call and not is_heard_from_since(worker, party, since * 1_000)
 
 
-def move_end_to_first_missed_ping(party: Party) -> None:
-    """Move the end of a call between two phones back to the first ping that one of them has missed, if there is one.
+def observe_first_missed_ping(party: Party) -> None:
+    """End a call between two phones at the first ping that one of them has missed, if there is one.
 
     This is for a call that the other phone no longer has. It has ended at an unknown time, for example by the BYE of a
     node that was cut off just then.
     """
     call, since_ms = party.dialog, read_unreachable_since(party) * 1_000
     if since_ms and not party.is_gateway() and not party.other.is_gateway():
-        call.ended_ms = party.ended_at_ms = max(min(since_ms, call.ended_ms), call.answered_ms)
+        observe_earlier_end(call, since_ms, [party])

@@ -35,6 +35,7 @@ REGRESSION_SEEDS = (
     *(382, 523, 564, 942, 1097, 1477, 1504, 1846, 2562, 2985, 3581, 4846, 5805, 6815),
     *(12435, 13585, 14524, 15127, 16862, 50479, 50688, 102131, 103318, 103775, 107117, 108020, 130422),
     *(200819, 200969, 201552, 201741, 406007, 506084, 507591, 78436368298, 142940424502, 35535281971),
+    *(159360879304, 78436368897),  # a carrier's BYE overtakes its first response with a To tag
 )
 SCENARIOS = [*choose_scenarios(), *map(Scenario.from_seed, REGRESSION_SEEDS)]
 PARTS = 6
@@ -47,7 +48,7 @@ def test_cdrs_agree_with_the_carriers(tmp_path: Path, part: int) -> None:
 
 
 def test_calls_that_repeat_the_identifiers_of_another_are_billed(tmp_path: Path) -> None:
-    for scenario in (*SCENARIOS[:30], *map(Scenario.from_seed, (68, 50502, 200431, 201876))):
+    for scenario in (*SCENARIOS[:30], *map(Scenario.from_seed, (68, 50502, 200431, 201876, 159360879304))):
         assert Simulation(scenario._replace(has_replays=True), tmp_path).run() == [], scenario
 
 

@@ -6,20 +6,39 @@ from collections.abc import Iterator
 from typing import Final
 
 from loadtests.reliability.ledger import audit
-from loadtests.reliability.ledger.cdr_audit import Cdr
+from loadtests.reliability.ledger.cdr_audit import PING_INTERVAL_S, Cdr
 from loadtests.reliability.ledger.traffic import Call
 from loadtests.reliability.ledger.violations import CDR_KINDS, Violation
 from tests.simulation.nodes.simulation import Simulation
 
-_EXTRA_S: Final = 300  # longer than a lost BYE leaves the end of a call in doubt
+_ERROR_S: Final = 1.5  # the smallest error of a duration that the ledger must notice
 _MIN_TALK_S: Final = 2.5
+
+
+def _measure_doubt_s(call: Call, cdr: Cdr) -> float:
+    """Return by how much a right duration may vary, because messages were delayed or the CDR says so itself."""
+    original = call.call_before_transfer or call
+    legs = [*filter(None, [original.caller]), *call.answered_legs]
+    legs += original.transfer_target_call.answered_legs if original.transfer_target_call else []
+    ends = [time for leg in legs for time in (leg.ended_at, leg.bye_completed_at, original.hung_up_at) if time]
+    answers = [time for leg in call.legs for time in (leg.final_response_at, leg.first_acked_at) if time]
+    if not call.answered_legs or not ends:
+        return 0.0
+    answers = [time for time in answers if time >= call.answered_legs[0].final_response_at]
+    inferred_s = cdr.get("answer_margin", 0) + (cdr["end"] - cdr["start"] + PING_INTERVAL_S) * _lacks_evidence(cdr)
+    return max(ends) - min(ends) + max(answers) - min(answers) + inferred_s
+
+
+def _lacks_evidence(cdr: Cdr) -> bool:
+    return "end" in cdr.get("inferred", ()) or ("inferred" in cdr and "answer_margin" not in cdr)
 
 
 def _list_corruptions(call: Call, cdr: Cdr) -> Iterator[tuple[str, list[Cdr]]]:
     """Yield the name of each corruption that the parties' messages can reveal, and what replaces the CDR."""
     yield "removed", []
     yield "written twice", [cdr, {**cdr, "did": cdr["did"] + "0"}]
-    yield "longer", [{**cdr, "duration": cdr["duration"] + _EXTRA_S}]
+    error_s = _ERROR_S + _measure_doubt_s(call, cdr)
+    yield "longer", [{**cdr, "duration": cdr["duration"] + error_s}]
     if call.billed_user:
         yield "billed to another user", [{**cdr, "billed_to": "nobody@example.com"}]
     if not call.answered_legs:
@@ -30,6 +49,8 @@ def _list_corruptions(call: Call, cdr: Cdr) -> Iterator[tuple[str, list[Cdr]]]:
         talk_s = min(leg.ended_at for leg in (call.caller, *call.answered_legs)) - call.caller.final_response_at
         if talk_s > _MIN_TALK_S and "inferred" not in cdr:
             yield "free", [{**cdr, "duration": 0}]
+        if cdr["duration"] > error_s:
+            yield "shorter", [{**cdr, "duration": cdr["duration"] - error_s}]
 
 
 def find_unnoticed_corruptions(simulation: Simulation) -> Iterator[Violation]:

@@ -10,18 +10,13 @@ import pytest
 from loadtests.nodes.warm_start import ForkServerClient
 from tests.support.sizes import sized
 
-STALE_TAKEOVER = (
-    "an anycast node that has just been reconnected takes a call over at its ring timeout, "
-    "and its outdated record replaces the one with the gateway and the forward"
-)
-
 
 @pytest.mark.parametrize(
     "arguments",
     [
         f"0-{sized(3, full=99)} --kinds=forwards",
-        f"{sized('0-1', full='0-20 22-49')} --kinds=all --short",
-        pytest.param("21 --kinds=all --short", marks=pytest.mark.xfail(raises=AssertionError, reason=STALE_TAKEOVER)),
+        f"{sized('0-1', full='0-49')} --kinds=all --short",
+        "21 --kinds=all --short",  # a reconnected anycast node takes a call over that its peer has forwarded
         # One node forwards a call during a split, and the other receives the carrier's answer.
         "66 68 82 --kinds=forwards",
     ],

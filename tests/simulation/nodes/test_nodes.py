@@ -76,6 +76,8 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "351530",
         "361887 --faults=links",  # a re-INVITE has not reached the callee when the node fails
         "121397871046 --corrupt --faults=links",
+        "159360879191 121397871008 121397871069 --corrupt",  # the new node sees only a retransmitted 2xx
+        "76851080162 --corrupt",  # the new holder repeats a transfer whose call has ended on the other node
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):
@@ -83,7 +85,6 @@ def test_seed_that_has_failed(simulate, arguments):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the merge drops the peer's pending BYE")
 def test_bye_is_repeated_for_a_call_that_the_new_holder_has_changed_after_its_end(simulate):
     """This seed meets its race only with the timing of a server that sends 100 Trying to every slow re-INVITE."""
     before = "from proxy.core import request; request._MAX_TIMES_TO_AWAIT_NEXT_HOP = 0"

@@ -7,8 +7,8 @@ from pathlib import Path
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
 from proxy.dialog.timers.sweep import DialogSweep

@@ -15,7 +15,7 @@ from proxy.dialog.encoding.layout import (
     USER_FLAGS_OFFSET,
 )
 from proxy.dialog.encoding.record import mutable_copy_with_added_leg, new_dialog_record
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 

@@ -17,11 +17,11 @@ from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog
 from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD
 from proxy.dialog.encoding.record import read_dialog_id
 from proxy.dialog.encoding.record_checks import is_valid_dialog_record
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.feature_state.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.legs.route_set import has_contact_uri
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.retry_queue import RetryQueue
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
 from proxy.dialog.states import (

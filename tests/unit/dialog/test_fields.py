@@ -19,7 +19,7 @@ from proxy.dialog.encoding.decoded import (
 )
 from proxy.dialog.encoding.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.encoding.record import replace_dialog_field
-from proxy.dialog.replication.replica_merge import make_dialog_tombstone
+from proxy.dialog.encoding.tombstone import make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from tests.support.calls.call_messages import invite, response
 from tests.support.cluster.dialog_node import KEY, Node

@@ -33,7 +33,8 @@ from proxy.dialog.encoding.record import (
     replace_leg_field,
 )
 from proxy.dialog.encoding.record_checks import is_valid_dialog_record
-from proxy.dialog.replication.replica_merge import DialogCodec, make_dialog_tombstone
+from proxy.dialog.encoding.tombstone import make_dialog_tombstone
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name

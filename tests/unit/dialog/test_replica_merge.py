@@ -17,11 +17,12 @@ from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.header import format_cdr_dialog_id
 from proxy.dialog.encoding.record_checks import is_valid_dialog_entry, is_valid_dialog_key
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.legs.cseq_shift import allocate_cseq, continue_cseq_after_transfer, translate_cseq_for_forwarding
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.replication.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore, is_dialog_abandoned

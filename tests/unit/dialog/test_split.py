@@ -11,13 +11,13 @@ import pytest
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.billing.clock_steps import SteadyClock
 from proxy.dialog.billing.duplicate_cdrs import rank_duplicate_cdr
-from proxy.dialog.billing.last_seen import move_end_to_last_seen
+from proxy.dialog.billing.last_seen import observe_lost_call
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.store import DialogStore
@@ -163,7 +163,9 @@ def test_call_is_billed_once_whichever_node_sees_each_message(pair, is_known, an
     pair.wait(40)
     pair.heal(active, 12)
     assert pair.billed() == [(200, 12.0)]
-    assert "inferred" not in pair.cdrs[0]
+    may_be_retransmission = is_known and answering  # the 2xx has reached the node that did not route the call
+    assert pair.cdrs[0].get("inferred") == (["answer"] if may_be_retransmission else None)
+    assert ("answer_margin" in pair.cdrs[0]) == bool(may_be_retransmission)
 
 
 def test_failure_that_both_nodes_see_gets_one_cdr(pair):
@@ -406,7 +408,7 @@ def test_answer_of_one_node_and_bye_of_the_other_outrank_a_failed_ping(pair, see
 
     def end_at_last_sign_of_life(callee):
         callee.dialog.flags |= layout.FLAG_OPTIONS_PING_CALLEE
-        move_end_to_last_seen(callee)
+        observe_lost_call(callee)
         return True
 
     pair.ring()

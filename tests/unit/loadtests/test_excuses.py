@@ -18,11 +18,12 @@ from loadtests.reliability.ledger.violations import (
 ALL_EXCUSES = [make(lambda _: True) for make in (excuse_lost_messages, excuse_unreplicated_change, excuse_split_brain)]
 
 
-def audit_call(excuses, *, hung_up_at=20.0, bye_at=20.0, **changes):
+def audit_call(excuses, *, hung_up_at=20.0, bye_at=20.0, last_acked_at=10.0, **changes):
     """Return the kinds of violation of a call that is answered at 10 s. Its caller gets a BYE at `bye_at`."""
     traffic = SimulatedTraffic(Scheduler(), print, 1)
     call = traffic.plan_call("outgoing", hides_topology=False)
-    times = {"invite_final_status": 200, "final_response_at": 10.0, "first_acked_at": 10.0, "last_acked_at": 10.0}
+    times = {"invite_final_status": 200, "final_response_at": 10.0, "first_acked_at": 10.0}
+    times["last_acked_at"] = last_acked_at
     call.caller = Leg(traffic.gateways["box"], "", "", "", "", ended_at=bye_at, **times)
     call.callees = [Leg(traffic.gateways["south"], "", "", "", "", ended_at=20.0, **times)]
     call.hung_up_at = hung_up_at
@@ -43,6 +44,10 @@ def test_some_kinds_have_no_excuse(kind):
         ({}, set()),
         ({"duration": 12}, {Kind.CDR_WRONG}),
         ({"duration": 8}, {Kind.CDR_WRONG}),
+        ({"duration": 7, "last_acked_at": 13.0}, {Kind.CDR_WRONG}),
+        ({"duration": 7, "last_acked_at": 13.0, "inferred": ["answer"], "answer_margin": 5}, set()),
+        ({"duration": 7, "last_acked_at": 13.0, "inferred": ["answer"], "answer_margin": 1}, {Kind.CDR_WRONG}),
+        ({"duration": 7, "inferred": ["answer"], "answer_margin": 5}, {Kind.CDR_WRONG}),
         ({"callee": ""}, {Kind.CDR_MISSING}),
         ({"bye_at": 20 + audit.MAX_DEAD_CALL_S}, set()),
         ({"bye_at": 21 + audit.MAX_DEAD_CALL_S}, {Kind.LEFT_OPEN}),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import leads_to_gateway
 from proxy.features.toll_fraud.destinations import is_trusted_source, parse_ip_address_from_uri

@@ -10,14 +10,16 @@ import cython
 from proxy.core.branch import CHALLENGE_STATUSES, Branch
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.billing.last_seen import end_at_outage, is_billed_until_last_seen, replace_end_with_bye
+from proxy.dialog.billing.call_end import CallEnd, observe_end
+from proxy.dialog.billing.last_seen import is_billed_until_last_seen, is_lost_in_outage, observe_lost_call
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
     FLAG_END_REQUESTED,
     FLAG_GATEWAY_BYE_PENDING,
 )
-from proxy.dialog.encoding.optional_fields import PENDING_BYE_FIELD
+from proxy.dialog.encoding.optional_fields import PENDING_BYE_FIELD, STRAY_BYE_FIELD
 from proxy.dialog.legs.cseq_shift import note_received_cseq
+from proxy.dialog.states import PING_END_REASONS
 from proxy.dialog.timers.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.collaborators import OwnRequestSender
@@ -30,6 +32,8 @@ from proxy.features.dialog_tracking.in_dialog.gateway_legs import (
 )
 
 _FLAG_END_REQUESTED = cython.declare(cython.uint, FLAG_END_REQUESTED)
+_COMPLETED_MARK = b" completed"  # a merge would bring a removed time back
+_MAX_STRAY_TAG_BYTES = 255
 _MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 
 
@@ -67,6 +71,11 @@ class ByeTracker:
         """Store a forwarded BYE and its CSeq, because a peer that takes the call over would first move its media."""
         if dialog.has_leg() and dialog.is_live and dialog.sender().is_confirmed:
             dialog.sender().update_or_retry(_note_pending_bye, cseq, self.worker.wall)
+
+    def on_unmatched_bye(self, dialog: Dialog | None, tag: bytes) -> None:
+        """Store a callee's BYE that has overtaken its first response with a To tag, so that its 2xx ends the call."""
+        if dialog is not None and dialog.is_live and not dialog.answered_ms and len(tag) <= _MAX_STRAY_TAG_BYTES:
+            dialog.set_optional_field(STRAY_BYE_FIELD, tag)
 
     def has_pending_bye(self, dialog: Dialog) -> bool:
         """Return True if a party's BYE has been forwarded and has no final response yet.
@@ -106,9 +115,10 @@ class ByeTracker:
         if (status == 408 or dialog.has_flag(_FLAG_END_REQUESTED)) and not is_sender_unverified:
             _correct_failed_ping(dialog, status, has_arrived)
         if not dialog.has_gateway():
-            self._apply_bye_status(dialog, cseq, status)
-            if status == 481 and dialog.has_leg():
-                dialog.recipient().update_or_retry(end_at_outage)
+            if status == 481 and dialog.has_leg() and is_lost_in_outage(dialog.recipient()):
+                self._end_lost_call(dialog, cseq)
+            else:
+                self._apply_bye_status(dialog, cseq, status)
             return
         self._gateway_bye_times.pop(dialog.key, None)
         recipient = dialog.recipient()
@@ -122,7 +132,9 @@ class ByeTracker:
                 result = cseq, status, is_sender_unverified, has_arrived
                 dialog.store.queue_commit_retry(partial(self.on_bye_result, dialog, *result))
                 return
-        if recipient.answered_at_ms:
+        if needs_own_bye and status == 481 and has_arrived and is_lost_in_outage(recipient):
+            self._end_lost_call(dialog, cseq)
+        elif recipient.answered_at_ms:
             self._apply_bye_status(dialog, cseq, status if status == 408 else 200)
         elif not is_sender_unverified and (has_arrived or not is_unconfirmed):
             self._apply_bye_status(dialog, cseq, status)
@@ -130,9 +142,12 @@ class ByeTracker:
             confirm_end(recipient)
         # After a challenge, the sender has until the next sweep to repeat its BYE with credentials.
         if needs_own_bye and status not in CHALLENGE_STATUSES:
-            if status == 481 and has_arrived:
-                recipient.update_or_retry(end_at_outage)
             self.sender.send_pending_byes(dialog)
+
+    def _end_lost_call(self, dialog: Dialog, cseq: int) -> None:
+        """End a call at the outage in which it was lost. The BYE counts as unconfirmed, so that it ranks below that."""
+        self._apply_bye_status(dialog, cseq, 408)
+        dialog.recipient().update_or_retry(observe_lost_call)
 
     def _apply_bye_status(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Record a BYE's final status, and end the other leg if the call is bridged."""
@@ -140,8 +155,8 @@ class ByeTracker:
             self._pending_byes.pop(dialog.key, None)
         if dialog.on_bye_response(cseq, status) and dialog.has_bridge_state():
             self.on_bridged_call_ended(dialog)
-        if status >= 200 and dialog.is_live and dialog.get_optional_field(PENDING_BYE_FIELD):
-            dialog.set_optional_field(PENDING_BYE_FIELD, b"")
+        if status >= 200 and dialog.is_live and (stored_at := dialog.get_optional_field(PENDING_BYE_FIELD)).isdigit():
+            dialog.set_optional_field(PENDING_BYE_FIELD, stored_at + _COMPLETED_MARK)
 
 
 def _note_pending_bye(sender: Party, cseq: int, now: int) -> bool:
@@ -166,4 +181,12 @@ def _correct_failed_ping(dialog: Dialog, status: int, has_arrived: bool) -> None
             (is_accepted or sender.is_billing_gateway()) and dialog.reload() and is_billed_until_last_seen(dialog)
         )
     if is_true_end:
-        sender.update_or_retry(replace_end_with_bye, dialog.bye_received_ms, status == 408)
+        end = CallEnd.from_bye(dialog.bye_received_ms, dialog.store.clock_step_ms(), sender.is_caller, status != 408)
+        sender.update_or_retry(_observe_bye_after_ping, end)
+
+
+def _observe_bye_after_ping(sender: Party, end: CallEnd) -> bool:
+    call = sender.dialog
+    is_only_leg = [leg.tag for leg in call.callees if leg.answered_at_ms] == [sender.callee_tag]
+    is_failed_ping = call.end_reason in PING_END_REASONS
+    return is_failed_ping and is_only_leg and sender.is_in_call and observe_end(call, end, [sender])

@@ -6,7 +6,8 @@ import pytest
 
 from proxy.dialog.encoding.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.record import dialog_key
-from proxy.dialog.replication.replica_merge import DialogCodec, make_dialog_tombstone
+from proxy.dialog.encoding.tombstone import make_dialog_tombstone
+from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
