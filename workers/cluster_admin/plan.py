@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Protocol
 
@@ -291,6 +291,7 @@ class Planner:
         """Add each peer's versions that this node has missed, and then its edits.
 
         Versions are replayed one by one, because an undo and the change that it takes back add up to no difference.
+        So after an undo here, this node's versions are replayed instead: the peer may have applied the same change.
         """
         known = self._own.log
         for number, peer in self._peers.items():
@@ -300,7 +301,7 @@ class Planner:
             # A file that the peer has, but does not share, has not been removed there.
             unshared = {name: x for name, x in peer.files.items() if name in files and x.kind != "directory"}
             theirs = outside | unshared | self._read_shared_files(peer)
-            if missed or common is None:
+            if common is None or (missed and not _has_returned_since(known, common)):
                 files, conflicts = self._replay([base, *missed, theirs], files)
             else:
                 files, conflicts = self._replay([base, *self._list_files_since(known, common), files], theirs)
@@ -468,6 +469,11 @@ class Planner:
                     f"{name} differs on node {number}, and nodes with different keys cannot replicate: "
                     "add --force, and then restart all nodes."
                 )
+
+
+def _has_returned_since(log: list[Version], start: Version) -> bool:
+    """Return True if a version after `start` has gone back to an earlier one."""
+    return any(version.restores for version in takewhile(lambda each: each.id != start.id, reversed(log)))
 
 
 def _contains(log: list[Version], *versions: Version) -> bool:

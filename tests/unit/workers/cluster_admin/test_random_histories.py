@@ -229,21 +229,16 @@ class History:
                         self.stash()
 
 
-# an interruption of the last step; a full disk that also prevents the restore; the undo of a deployed new file
-REGRESSION_SEEDS = (15, 69, 241)
-MERGE_REPEATS_UNDONE_EDIT = 205
+# an interruption of the last step; a full disk that also prevents the restore; the undo of a deployed new file;
+# a merge after two nodes have applied one edit, and only one has undone it
+REGRESSION_SEEDS = (15, 69, 241, 205)
 
 
-@pytest.mark.parametrize("seed", sorted({*range(sized(3, full=300)), *REGRESSION_SEEDS} - {MERGE_REPEATS_UNDONE_EDIT}))
+@pytest.mark.parametrize("seed", sorted({*range(sized(3, full=300)), *REGRESSION_SEEDS}))
 def test_no_edit_is_lost_without_a_refusal_and_every_result_is_true(tmp_path, monkeypatch, seed):
     history = History(tmp_path, seed, monkeypatch)
     history.play(40)
     assert history.outcomes.total() > 5
-
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="two nodes have applied one edit, and only one undid it")
-def test_merge_does_not_bring_back_an_undone_edit(tmp_path, monkeypatch):
-    History(tmp_path, MERGE_REPEATS_UNDONE_EDIT, monkeypatch).play(40)
 
 
 def test_judge_notices_an_apply_that_overwrites(tmp_path, monkeypatch):
