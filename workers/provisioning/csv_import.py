@@ -1,4 +1,4 @@
-"""What the CSV imports share: addresses, errors by line, warnings and progress."""
+"""The shared parts of the CSV imports: addresses, errors by line, warnings and progress."""
 
 from __future__ import annotations
 

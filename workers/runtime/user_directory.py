@@ -56,7 +56,7 @@ def open_trunk_records(process_context: ChildProcessContext) -> TrunkRecords | N
 def request_directory_refresh(
     process_context: ChildProcessContext, addresses: Iterable[tuple[str, str]] | None
 ) -> bool:
-    """Have users or aliases read again, or with None all of them. Return False if the request was lost.
+    """Request a reload of users or aliases, or with None of all. Return False if the request was lost.
 
     The storage process reads these names before it responds to any query that is sent later.
     """

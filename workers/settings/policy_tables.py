@@ -33,7 +33,7 @@ _STATE_TABLES: Final = frozenset({"location", "dialog", "acc", "missed_calls", "
 
 
 class PolicyTables(NamedTuple):
-    """What a policy needs in the database. A table whose name is computed at run time is not found."""
+    """The tables and columns that a policy needs. A table whose name is computed at run time is not found."""
 
     read: frozenset[str]
     written: frozenset[str]

@@ -84,7 +84,7 @@ class DirectoryLoader:
             self.restart_full_read()
 
     def mark_changed(self, addresses: Iterable[UserAddress]) -> None:
-        """Have users or aliases read again by the next `apply_changes`."""
+        """Mark users or aliases to be read again by the next `apply_changes`."""
         self._changed.update(addresses)
         if len(self._changed) > _MAX_CHANGED_NAMES:
             self._changed.clear()

@@ -77,7 +77,7 @@ class JobHandover:
     # -- after an upgrade from release 1.3 or earlier ---------------------------------------------
 
     def _pass_to_older_release(self, key: bytes) -> bool:
-        """Have a recording's step taken by the worker of an older release that has its job. Return False if none has.
+        """Pass a recording's step to the worker of an older release that has its job. Return False if none has.
 
         Such a worker cannot be told to give a job up. It also starts one for each call that is bridged to its calls.
         """

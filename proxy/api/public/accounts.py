@@ -1,4 +1,4 @@
-"""What is behind `find_user()`, `User.settings` and `User.change()`."""
+"""The implementation of `find_user()`, `User.settings` and `User.change()`."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ _ANSWER_OBSERVED = 2
 
 
 class EndEvidence(IntEnum):
-    """What shows that a call has ended, in ascending strength. The CDR tables store these numbers."""
+    """The kinds of evidence that a call has ended, in ascending strength. The CDR tables store these numbers."""
 
     ISOLATED = 0  # a timeout on a node that received no traffic
     TIMEOUT = 1  # this server has given the call up, and no party has confirmed that it lasted until then

@@ -21,7 +21,7 @@ TRUSTED: Final = Actor(is_trusted=True)
 
 
 class Role(Enum):
-    """What an actor is to the owner of a phone, a call or a parking slot."""
+    """An actor's relation to the owner of a phone, a call or a parking slot."""
 
     UNAUTHENTICATED = "Unauthenticated"
     OTHER_TENANT = "Another tenant"
@@ -31,7 +31,7 @@ class Role(Enum):
 
 
 class Action(Enum):
-    """What a request does beyond ringing a phone or sending it a MESSAGE."""
+    """An effect of a request beyond ringing a phone or sending it a MESSAGE."""
 
     AUTO_ANSWER = "Make a phone answer by itself (intercom)"
     NOTIFY = "Reboot or control a phone (NOTIFY)"

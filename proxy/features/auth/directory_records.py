@@ -33,7 +33,7 @@ def is_public_number(name: str) -> bool:
 
 
 class DirectoryState(NamedTuple):
-    """What the last full read of the database has found."""
+    """The result of the last full read of the database."""
 
     read_at: float  # the Unix time of its start
     is_complete: bool  # False if a record did not fit, so that a missing one proves nothing

@@ -1,4 +1,4 @@
-"""What a forward writes to the dialog record: the payer, its entry in the CDR, and how to undo it."""
+"""Stores a forward in the dialog record: the payer, its entry in the CDR, and the state needed to undo it."""
 
 from __future__ import annotations
 

@@ -159,7 +159,7 @@ class AccessCommands(CommandGroup):
         return "OK"
 
     def _refresh_directory(self, user: str, realm: str) -> None:
-        """Have the storage process read a user or all users into the directory, and wait a limited time for that."""
+        """Ask the storage process to read a user or all users into the directory, and wait a limited time for that."""
         context, requested_at = self._process_context, time.time()
         records = open_directory_records(context) if is_directory_in_use(context) else None
         trunks = open_trunk_records(context)
