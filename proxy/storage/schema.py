@@ -1,8 +1,8 @@
 """The OpenSIPS 3.x table definitions, so that its databases and tools work unchanged.
 
-Names, types, defaults and versions are those of OpenSIPS. The only added column is
-`subscriber_table.ha1b`, which Kamailio has and the control panel writes. The SQLAlchemy metadata
-only describes tables and opens no database; engines and drivers are in `workers/storage`.
+Names, types, defaults and versions are those of OpenSIPS. Added columns are marked as optional,
+because a database works without them. The SQLAlchemy metadata only
+describes tables and opens no database; engines and drivers are in `workers/storage`.
 """
 
 from __future__ import annotations
@@ -365,6 +365,16 @@ dialplan_table = _table(
 )
 
 
+# Not in OpenSIPS: the CDR fields for an invoice. An operator may have added them with other types.
+INVOICE_COLUMN_TYPES: Final[dict[str, Any]] = {
+    "dialled": String(255),
+    "caller_id": String(255),
+    "withheld": SmallInteger(),
+    "called_user": String(255),
+    "forwards": Text(),
+}
+
+
 def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
     return _table(
         name,
@@ -379,6 +389,7 @@ def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
         *extra_columns,
         _number_column("setuptime", 0),
         Column("created", DATETIME_TYPE, nullable=True),
+        *(Column(*each, info={"optional": True, "any_type": True}) for each in INVOICE_COLUMN_TYPES.items()),
         Index("callid_idx" if name == "acc" else "missed_callid_idx", "callid"),
     )
 

@@ -18,8 +18,9 @@ from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.support.workers.child_fixtures import without_root_privileges
 from workers.runtime.cdr_follower import CdrFileReader
 from workers.runtime.cdr_journal import CdrFilePosition
+from workers.storage.cdr_index import DuplicateCheck
 from workers.storage.cdr_rows import CdrInserter
-from workers.storage.setup import create_tables
+from workers.storage.setup import check_database, create_tables, upgrade_tables
 
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'
 
@@ -47,6 +48,30 @@ def test_table_object_is_reused_until_a_column_changes(engine: Engine) -> None:
         assert writer._reflect_table(connection, "acc") is first
         connection.execute(text("ALTER TABLE acc ADD COLUMN caller VARCHAR(20)"))
         assert "caller" in writer._reflect_table(connection, "acc").columns
+
+
+def test_invoice_fields_reach_new_and_upgraded_tables_and_old_ones_keep_working(url: str, engine: Engine) -> None:
+    forwards = [{"user": "bob@example.com", "target": "+4915", "reason": "busy"}]
+    invoice = {"dialled": "+4915", "caller_id": "+4930", "withheld": True, "called_user": "bob@example.com"}
+    plain = {"did": "1.1.1", "call_id": "c", "caller_tag": "a", "callee_tag": "b", "code": 200, "variables": {}}
+    plain |= {"start": 1.7e9, "answer": 1.7e9, "end": 1.7e9 + 5, "duration": 5}
+    inserter, names = CdrInserter(), [*invoice, "forwards"]
+
+    def insert_and_read(columns: str) -> list[tuple]:
+        with engine.begin() as connection:
+            connection.execute(text("DELETE FROM acc"))
+            inserter.insert(connection, [plain | invoice | {"forwards": forwards}, plain], DuplicateCheck.NONE)
+            return list(map(tuple, connection.execute(text(f"SELECT {columns} FROM acc ORDER BY id"))))
+
+    expected = [("+4915", "+4930", 1, "bob@example.com", orjson.dumps(forwards).decode()), (None,) * 5]
+    assert insert_and_read(", ".join(names)) == expected
+    with engine.begin() as connection:
+        for name in names:
+            connection.execute(text(f"ALTER TABLE acc DROP COLUMN {name}"))
+        connection.execute(text("ALTER TABLE acc ADD COLUMN caller_id VARCHAR(20) NOT NULL DEFAULT 'unknown'"))
+    assert (insert_and_read("caller_id"), check_database(url)) == ([("+4930",), ("unknown",)], [])
+    assert "column acc.dialled added" in upgrade_tables(url)
+    assert insert_and_read(", ".join(names))[0] == expected[0]
 
 
 def test_ended_calls_are_in_the_tables(

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Any
 
 import orjson
-from sqlalchemy import Column, Connection, MetaData, Table, insert, inspect
+from sqlalchemy import Column, Connection, Integer, MetaData, Table, insert, inspect
 
 from proxy.constants import reason_phrase
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
@@ -45,10 +45,14 @@ def _cdr_to_row(cdr: CdrFields, table: Table, format_time: Callable[[int], str],
             value = values[column.name]
             if isinstance(value, list | dict):
                 value = orjson.dumps(value).decode()
+            if isinstance(value, bool) and isinstance(column.type, Integer):  # PostgreSQL does not convert it
+                value = int(value)
             if ascii_only and isinstance(value, str):
                 value = value.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
             width = getattr(column.type, "length", None)
             row[column.name] = value[:width] if isinstance(value, str) and width else value
+        elif column.name in table.info["null_by_default"]:  # so that one statement can insert all rows
+            row[column.name] = None
     return row
 
 
@@ -85,10 +89,22 @@ class CdrInserter:
         would waste memory, because SQLAlchemy's statement cache keeps hundreds of these objects
         alive.
         """
-        columns = {item["name"]: item["type"] for item in inspect(connection).get_columns(name)}
-        description = repr(columns)
+        reflected = inspect(connection).get_columns(name)
+        columns = {item["name"]: item["type"] for item in reflected}
+        null_by_default = [
+            item["name"]
+            for item in reflected
+            if item["name"] in schema.INVOICE_COLUMN_TYPES and item["nullable"] and "computed" not in item
+            if item["default"] in (None, "NULL")
+        ]
+        description = repr((columns, null_by_default))
         if name not in self._tables or self._tables[name][0] != description:
             columns |= dict.fromkeys(columns.keys() & {"time", "created"}, schema.DATETIME_TYPE)
-            table = Table(name, MetaData(), *(Column(*item) for item in columns.items()))
+            table = Table(
+                name,
+                MetaData(),
+                *(Column(*item) for item in columns.items()),
+                info={"null_by_default": null_by_default},
+            )
             self._tables[name] = description, table
         return self._tables[name][1]

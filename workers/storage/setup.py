@@ -379,7 +379,8 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     for table in _managed_table_versions(connection):
         columns = inspector.get_columns(table.name) if table.name in existing_tables else []
         for name, kind in ((column["name"], column["type"]) for column in columns):
-            if name in table.columns and (reason := _type_mismatch(kind, table.columns[name].type)):
+            is_checked = name in table.columns and not table.columns[name].info.get("any_type")
+            if is_checked and (reason := _type_mismatch(kind, table.columns[name].type)):
                 incompatible.append((table, f"column {table.name}.{name} {reason}"))
     return incompatible
 
