@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.encoding.layout import FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL, FLAG_RECORDER_LEG
 from proxy.dialog.encoding.record import is_record_well_formed
+from proxy.dialog.legs.reachability import read_unreachable_since
 from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.timers.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.view import DialogView
@@ -13,20 +14,24 @@ from proxy.dialog.view import DialogView
 def find_earliest_cdr_end_ms(key: bytes, record: bytes, outage: Outage, now_ms: int) -> int:
     """Return the earliest end of the CDR that a dialog record has yet to get; `now_ms` if it gets none.
 
-    A call in progress may turn out to have ended at its last recorded activity (rule R32).
+    Until its CDR is written, a call may turn out to have ended at its last recorded activity, or at the first ping that
+    a phone has missed (rule R32).
     """
     if not is_record_well_formed(record) or is_dialog_tombstone(record):
         return now_ms
     call = DialogView(key, record)
     if call.has_flag(FLAG_RECORDER_LEG | FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL):
         return now_ms
-    if not call.is_live:
-        return call.ended_ms
+    ends_ms = [now_ms if call.is_live else call.ended_ms]
     if not call.answered_ms:
-        return call.created_ms if call.created_ms < outage.lost_setups_before_ms else now_ms
-    if outage.is_unverified(call) or _has_pinged_billing_gateway(call):
-        return call.answered_ms + outage.seen_after_answer_ms(call)
-    return now_ms
+        if call.created_ms < outage.lost_setups_before_ms:
+            ends_ms.append(call.created_ms)
+    elif outage.is_unverified(call) or _has_pinged_billing_gateway(call):
+        ends_ms.append(call.answered_ms + outage.seen_after_answer_ms(call))
+    elif call.has_flag(CALLER_PING_FLAGS | CALLEE_PING_FLAGS):
+        first_missed_pings = map(read_unreachable_since, (call.caller, *call.callees))
+        ends_ms += [seconds * 1_000 for seconds in first_missed_pings if seconds]
+    return min(ends_ms)
 
 
 def _has_pinged_billing_gateway(call: DialogView) -> bool:

@@ -312,6 +312,27 @@ def test_disk_that_was_rolled_back_neither_loses_nor_overwrites_copies(cluster):
     assert first.export()[0] == second.export()[0] == written
 
 
+def test_files_that_a_restored_backup_lacks_are_no_gap(cluster):
+    first, second = cluster.create()
+    written = set()
+    for _ in range(3):
+        written |= first.write()
+        cluster.run(2)
+        first.rotate()
+    written |= first.write()
+    cluster.run()
+    until_ms = cluster.now_ms - 6_000
+    backup = {name: (first.disk / name).read_bytes() for name in ("cdr.jsonl", CDR_JOURNAL_FILE)}
+    first.lose_disk()
+    first.disk.mkdir()
+    for name, content in backup.items():
+        (first.disk / name).write_bytes(content)
+    first.start()
+    cluster.run()
+    assert first.export(0, until_ms) == second.export(0, until_ms) == (written, "")
+    assert second.counter(counters.CDR_COPY_GAPS) == 1, "that of the lost disk"
+
+
 def test_third_node_passes_copies_on_and_a_node_that_has_left_is_a_gap(cluster):
     first, second, third = cluster.create(3)
     cluster.cut_links.append({1, 3})
