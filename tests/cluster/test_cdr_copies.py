@@ -12,9 +12,11 @@ from contextlib import ExitStack, closing
 
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_IP, VIRTUAL_IP
+from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
+from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.tutorial_pair import CARRIERS, tutorial_pair
 
 SERVER, USER = (VIRTUAL_IP, 5060), "+4930555100"
@@ -98,6 +100,7 @@ def destroy_and_replace_active_node(pair):
     pair.wait_until_ready()
     wait_for(lambda: all(GAP_WARNING in list_warnings(node) for node in pair.nodes))
     assert f"node {lost.number} has lost its disk" in lost.sipherd("sipherd cdr status", status=2)
+    assert GAP_WARNING in survivor.sipherd("sipherd cluster status")
     assert "Accepted" in survivor.sipherd("sipherd cdr forget-gaps")
     wait_for(lambda: not any(GAP_WARNING in list_warnings(node) for node in pair.nodes))
     return written
@@ -125,3 +128,15 @@ def test_destroying_each_disk_in_turn_loses_no_cdr(tmp_path):
         assert set(traffic.completed_calls[-3:]) <= set(first), "the command waits for the last CDRs"
         assert not set(calls) & {call for node in pair.nodes for call in read_own_calls(node)}, "only copies are left"
         assert [node.count_tracebacks() for node in pair.nodes] == [0, 0]
+
+
+def test_node_without_a_cdr_file_keeps_no_copies_and_is_not_waited_for(tmp_path):
+    first, second = make_cluster_pair(tmp_path, 1_000, ('[dialog]\nenabled = true\ncdr_file = "cdr.jsonl"\n', ""))
+
+    def run_export(node):
+        return node.run_command("cdr", "export", "-c", str(node.config_path))
+
+    with forked_starts(), first, second:
+        wait_for(lambda: run_export(first).returncode == 0)
+        assert "keeps no CDR copies" in run_export(second).stderr
+        assert "archiver" not in processes.child_pids_by_role(second.pid)

@@ -4,8 +4,8 @@
     FETCH (2)    u64 offset, u8 length of the segment's name, the name
     DATA (3)     as FETCH, followed by the segment's bytes from that offset
 
-A node fetches the newest segment that it lacks from any peer whose catalog has it, one request at a time. Any message
-may be lost or repeated. Other kinds are ignored.
+A node fetches the newest segment that it lacks from any peer whose catalog has it, one request at a time. New CDRs
+also follow their catalog at once, without a request. Any message may be lost or repeated. Other kinds are ignored.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class SegmentExchange:
     def __init__(self, store: CopyStore, send: Callable[[int, bytes], object]) -> None:
         self._store, self._send = store, send
         self._peers: dict[int, _Peer] = {}
+        self._pushed = ("", 0)  # a segment, and its size at that time
         self._unavailable_since: dict[str, float] = {}  # by segment
 
     def send_catalog(self) -> None:
@@ -60,6 +61,14 @@ class SegmentExchange:
         self._send(
             ALL_PEERS, bytes((_Kind.CATALOG,)) + zlib.compress(self._store.catalog.model_dump_json().encode(), 3)
         )
+
+    def push(self, name: str) -> None:
+        """Send all peers what was appended to this node's current segment since the last call, unless that is much."""
+        size = self._store.catalog.stored_bytes.get(name, 0)
+        offset = self._pushed[1] if self._pushed[0] == name else 0
+        self._pushed = name, size
+        if 0 < size - offset <= DATA_BYTES_PER_MESSAGE:
+            self._send_data(ALL_PEERS, name, offset)
 
     def on_message(self, node: int, message: bytes, now: float) -> None:
         """Handle a peer's message. Raise ValueError if it is malformed, and OSError if the disk fails."""
@@ -71,7 +80,7 @@ class SegmentExchange:
                 name_end = _HEADER.size + name_length
                 name = message[_HEADER.size : name_end].decode("ascii")
                 if kind == _Kind.FETCH:
-                    self._on_fetch(node, name, offset)
+                    self._send_data(node, name, offset)
                 else:
                     self._on_data(node, name, offset, message[name_end:])
         except (zlib.error, struct.error) as error:
@@ -83,18 +92,18 @@ class SegmentExchange:
         peer = self._peers.setdefault(node, _Peer(catalog, now))
         peer.catalog, peer.received_at = catalog, now
 
-    def _on_fetch(self, node: int, name: str, offset: int) -> None:
+    def _send_data(self, node: int, name: str, offset: int) -> None:
         if offset < self._store.catalog.stored_bytes.get(name, 0):
             self._send(node, _encode(_Kind.DATA, name, offset) + self._store.read(name, offset, DATA_BYTES_PER_MESSAGE))
 
     def _on_data(self, node: int, name: str, offset: int, data: bytes) -> None:
-        catalog, peer = self._store.catalog, self._peers.get(node)
-        if peer is None or name != peer.requested_segment or name not in catalog.segments:
+        catalog, segment = self._store.catalog, self._store.catalog.segments.get(name)
+        if segment is None or segment.last_ms < catalog.wanted_since_ms or offset != catalog.stored_bytes.get(name, 0):
             return
-        if data and offset == catalog.stored_bytes.get(name, 0):
-            # the times of any further CDRs come with the next catalog
-            self._store.append(name, data[: catalog.segments[name].size - offset])
-            peer.requested_segment, peer.request_expires_at = "", 0.0
+        if data := data[: segment.size - offset]:  # the times of any further CDRs come with the next catalog
+            self._store.append(name, data)
+            if (peer := self._peers.get(node)) is not None and peer.requested_segment == name:
+                peer.requested_segment, peer.request_expires_at = "", 0.0
 
     def fetch(self, wanted: list[str], now: float) -> None:
         """Ask each idle peer for the first of the `wanted` segments of which it has more than this node."""

@@ -33,7 +33,7 @@ class CdrIntake:
         self._reader = CdrFileReader(cdr_file)
         self._journal_path = journal
         # Each run begins a new segment, because the disk may have been rolled back to a shorter one than the peers'.
-        self._segment_name = ""
+        self.segment_name = ""
 
     def copy_batch(self, now_ms: int, expired_before_ms: int, segment_bytes: int) -> bool:
         """Copy the next batch; return False if there was none. Raise OSError also while the files are being rotated."""
@@ -77,15 +77,15 @@ class CdrIntake:
         catalog = self._store.catalog
         member = compress_member(terminal_safe_json(b"".join(orjson.dumps(cdr) + b"\n" for cdr in cdrs)))
         added = summarize_member(cdrs, 0)
-        segment = catalog.segments.get(self._segment_name)
+        segment = catalog.segments.get(self.segment_name)
         if (
             segment is None
-            or segment.size != catalog.stored_bytes.get(self._segment_name)
+            or segment.size != catalog.stored_bytes.get(self.segment_name)
             or segment.size + len(member) > segment_bytes
             or added.last_ms - segment.first_ms > DAY_MS  # a segment expires as a whole
         ):
             created = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_ms // 1_000))
-            self._segment_name = f"{catalog.own_source.node}-{created}-{secrets.token_hex(4)}.copy"
-        self._store.append(self._segment_name, member)
-        added.size = catalog.stored_bytes[self._segment_name]
-        catalog.extend_segment(self._segment_name, added)
+            self.segment_name = f"{catalog.own_source.node}-{created}-{secrets.token_hex(4)}.copy"
+        self._store.append(self.segment_name, member)
+        added.size = catalog.stored_bytes[self.segment_name]
+        catalog.extend_segment(self.segment_name, added)

@@ -128,7 +128,7 @@ class Archiver:
             except BlockingIOError:
                 return count
             node, message = int.from_bytes(datagram[:2], "little"), datagram[2:]
-            if node == archiver_link.COMMAND_LINE:
+            if node == archiver_link.THIS_NODE:
                 self._on_command(message)
             elif message == archiver_link.NO_CDRS_MESSAGE:
                 self._nodes_without_cdrs.add(node)
@@ -138,6 +138,9 @@ class Archiver:
         return _MESSAGES_PER_TICK
 
     def _on_command(self, command: bytes) -> None:
+        if command == archiver_link.READ_COMMAND:
+            self._catalog_sent_at = float("-inf")
+            return
         if command.startswith(archiver_link.FORGET_GAP_COMMAND):
             key = command.removeprefix(archiver_link.FORGET_GAP_COMMAND).decode(errors="replace")
             self._store.catalog.forgotten_gaps.add(key)
@@ -194,6 +197,8 @@ class Archiver:
         source.reported_ms = max(now_ms, source.reported_ms + 1)
         self._catalog_sent_at, self._store.has_changed = now, False
         self._exchange.send_catalog()
+        with self._reporting_disk_errors(now):
+            self._exchange.push(self._intake.segment_name)
 
     def _list_peers(self) -> set[int]:
         cluster, page = self._context.config.cluster, self._context.tables.cluster_status

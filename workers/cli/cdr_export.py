@@ -24,7 +24,7 @@ from workers.archiver.completeness import (
 from workers.archiver.store import STATE_FILE, StoreState, iter_members, read_state
 from workers.cli.cdr_merge import CdrMerger
 from workers.cluster_admin.switchover import wait_for
-from workers.runtime.archiver_link import COMMAND_LINE, FORGET_GAP_COMMAND, SAVE_COMMAND, send_to_archiver
+from workers.runtime.archiver_link import FORGET_GAP_COMMAND, SAVE_COMMAND, THIS_NODE, send_to_archiver
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
@@ -48,7 +48,7 @@ class _Copies:
         """Return the current state, or the last one that the server has saved."""
         with suppress(OSError):
             saved_at = self._read_save_time()
-            send_to_archiver(self.runtime_dir, COMMAND_LINE, SAVE_COMMAND)
+            send_to_archiver(self.runtime_dir, THIS_NODE, SAVE_COMMAND)
             wait_for(lambda: self._read_save_time() != saved_at, _SAVE_TIMEOUT_S)
         try:
             state = read_state(self.directory)
@@ -85,10 +85,6 @@ class _Copies:
                     report(Obstacle(f"{path} is damaged: move it away, and the server fetches it from a peer"))
 
 
-def _is_about_to_be_complete(obstacles: list[Obstacle]) -> bool:
-    return bool(obstacles) and all(each.is_passing for each in obstacles)
-
-
 def _list_own_files(config: Config, period: Period) -> list[str]:
     assert config.dialog.cdr_file is not None
     paths = list_recent_rotated_files(config.dialog.cdr_file, MAX_ROTATED_FILES)
@@ -105,9 +101,9 @@ def export_period(config: Config, from_ms: int, to_ms: int | None, wait_s: float
     def is_decided() -> bool:
         nonlocal catalog, obstacles
         catalog, obstacles = copies.check_period(period)
-        return not _is_about_to_be_complete(obstacles)
+        return not any(each.is_passing for each in obstacles)
 
-    if wait_s > 0 and _is_about_to_be_complete(obstacles):
+    if wait_s > 0 and any(each.is_passing for each in obstacles):
         print(f"Waiting up to {wait_s} s for the last CDRs of the period.", file=sys.stderr)
         wait_for(is_decided, wait_s)
     # A call belongs to the period of its best CDR, whose end may be a whole call away from that of another.
@@ -160,7 +156,7 @@ def forget_gaps(config: Config) -> None:
         try:
             with suppress(BlockingIOError):
                 for gap in pending:
-                    send_to_archiver(copies.runtime_dir, COMMAND_LINE, FORGET_GAP_COMMAND + gap.key.encode())
+                    send_to_archiver(copies.runtime_dir, THIS_NODE, FORGET_GAP_COMMAND + gap.key.encode())
         except PermissionError:
             raise SipherdError("Run this command as root or as the server's user.") from None
         except OSError:

@@ -8,6 +8,7 @@ from typing import Any
 
 from proxy.errors import SipherdError
 from workers.cluster_admin.switchover import call_server, list_problems
+from workers.runtime.archiver_link import CDR_STATUS_ADVICE
 
 
 def read_status(runtime_dir: Path) -> dict[str, Any]:
@@ -29,6 +30,9 @@ def read_status(runtime_dir: Path) -> dict[str, Any]:
             for member in failover["members"]
         ],
         "problems": [problem._asdict() for problem in list_problems(failover)],
+        "cdr_warnings": [
+            text for text in call_server(runtime_dir, "warnings")["Warnings"] if CDR_STATUS_ADVICE in text
+        ],
     }
 
 
@@ -37,3 +41,5 @@ def describe_status(status: dict[str, Any]) -> Iterator[str]:
     yield f"This is node {status['node']}. " + ("A failover would succeed." if status["ready"] else "Problems:")
     for problem in status["problems"]:
         yield f"  {problem['kind']}: {problem['text']}"
+    for text in status["cdr_warnings"]:  # they do not affect a failover
+        yield f"Warning: {text}"

@@ -17,6 +17,7 @@ from proxy.features.gateways.registration import (
 from proxy.features.media.relay_audio import is_suspected_row
 from proxy.limits.counters import CDR_COPY_GAPS, CDR_COPY_LAG_SECONDS, INVALID_USER_SETTINGS
 from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
+from workers.runtime.archiver_link import CDR_STATUS_ADVICE
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import STATUS_KEY_FOR_HOMES
 from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
@@ -119,9 +120,9 @@ def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Itera
 def cdr_copy_warnings(context: ChildProcessContext) -> Iterator[str]:
     """Yield a warning if CDRs have no copy on a peer, and one if the copies have a gap."""
     if context.tables.process_table.counter_total(CDR_COPY_LAG_SECONDS) > _MAX_CDR_COPY_LAG_S:
-        yield "CDRs are on this node only, because no peer has confirmed their copies: run `sipherd cdr status` on each"
+        yield f"CDRs are on this node only, because no peer has confirmed their copies: {CDR_STATUS_ADVICE}"
     if context.tables.process_table.counter_total(CDR_COPY_GAPS):
-        yield "the CDR copies have a gap: run `sipherd cdr status`"
+        yield f"the CDR copies have a gap: {CDR_STATUS_ADVICE}"
 
 
 def failover_warnings(context: ChildProcessContext) -> list[str]:

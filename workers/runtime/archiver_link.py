@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Final
 
 ALL_PEERS: Final = 0  # as a destination
-COMMAND_LINE: Final = 0  # as a sender
+THIS_NODE: Final = 0  # as a sender: the command line or the timekeeper
+READ_COMMAND: Final = b"read"  # the CDR file has grown
 SAVE_COMMAND: Final = b"save"  # write the state file now
 FORGET_GAP_COMMAND: Final = b"forget "  # followed by the gap's key
 NO_CDRS_MESSAGE: Final = b""  # the response of a node that has no CDR file
+CDR_STATUS_ADVICE: Final = "run `sipherd cdr status`"  # in each warning about the copies
 _SOCKET_FILE: Final = "archiver.sock"
 
 

@@ -8,11 +8,12 @@ from contextlib import suppress
 from typing import Final
 
 from proxy.dialog.billing.clock_steps import SteadyClock
-from proxy.limits.counters import PROCESS_RESTARTS
+from proxy.limits.counters import CDR_WRITTEN, PROCESS_RESTARTS
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_deletions_watermark
 from proxy.versions.hlc import HybridClock
+from workers.runtime.archiver_link import READ_COMMAND, THIS_NODE, send_to_archiver
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_settings_from_config
@@ -72,6 +73,7 @@ class DialogMaintenance:
             )
         self._next_sweep_at = self._fast_profile_sweep_until = 0.0
         self._restart_count = -1
+        self._written_cdr_count = 0
         self._cluster_state = process_context.tables.cluster_state
         self._sharing_tag_change_count = 0
         process_context.reload_prepare_callback = self.prepare_reload
@@ -126,6 +128,7 @@ class DialogMaintenance:
         chunk_count = _MAX_CLEANUP_BATCHES_PER_SECOND if is_sweep_due else 1
         if is_sweep_due and now >= self._next_sweep_at:
             self._expiry_sweep.process_due_dialogs()
+            self._wake_archiver()
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
             replicated_version = self._cluster_state.replication_watermark()
             purge_version = max(replicated_version, self._cluster_state.expiry_cutoffs()[2])
@@ -141,6 +144,16 @@ class DialogMaintenance:
                 if self._expiry_sweep.tombstone_cursor == 0:
                     break
         self._remove_stale_profile_members(self._expiry_sweep, chunk_count, now)
+
+    def _wake_archiver(self) -> None:
+        """Have new CDRs copied now, because the peers are about to remove their records of those calls."""
+        context = self._process_context
+        if context.config.keeps_cdr_copies:
+            written = context.tables.process_table.counters(context.process_table_row).get(CDR_WRITTEN)
+            if written != self._written_cdr_count:
+                self._written_cdr_count = written
+                with suppress(OSError):  # the archiver also polls the file
+                    send_to_archiver(context.config.node.runtime_dir, THIS_NODE, READ_COMMAND)
 
     def _remove_stale_profile_members(self, sweep: DialogExpirySweep, chunk_count: int, now: float) -> None:
         restart_count = self._process_context.tables.process_table.counter_total(PROCESS_RESTARTS)

@@ -24,7 +24,7 @@ from workers.archiver.process import Archiver
 from workers.cli import cdr_export
 from workers.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from workers.control.node_warnings import cdr_copy_warnings
-from workers.runtime.archiver_link import NO_CDRS_MESSAGE, send_to_archiver
+from workers.runtime.archiver_link import NO_CDRS_MESSAGE, READ_COMMAND, THIS_NODE, send_to_archiver
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal
 from workers.settings.file import load_config
 from workers.tables.shared_files import open_shared_tables
@@ -174,11 +174,12 @@ def cluster(tmp_path, log, capsys, monkeypatch):
             close_table_files(node.context.tables)
 
 
-def test_cdr_is_on_the_peer_within_a_second_and_in_no_cdr_file_there(cluster):
+def test_cdr_is_on_the_peer_without_a_round_trip_and_in_no_cdr_file_there(cluster):
     first, second = cluster.create()
     cluster.run()
     written = first.write(3)
-    cluster.run(1)
+    send_to_archiver(first.disk, THIS_NODE, READ_COMMAND)
+    first.archiver.tick(cluster.now_ms / 1_000, cluster.now_ms)
     first.lose_disk()
     cluster.run(20)
     ids, problems = second.export()
@@ -252,7 +253,7 @@ def test_disk_that_is_lost_between_catalog_and_data_leaves_a_gap_that_can_be_acc
     first, second = cluster.create()
     written = first.write()
     cluster.run()
-    first.write()
+    first.write(20, filler_bytes=5_000)  # too much to be sent without a request
     for _ in range(2):
         first.archiver.tick(cluster.now_ms / 1_000 + 0.25, cluster.now_ms)
     first.lose_disk()
