@@ -36,7 +36,7 @@ USED_ELSEWHERE = {
         "address_changes", "unreachable_since", "caller_reason", "callee_reason", "end_requested",
     },
     "fields of the CDR type": {
-        "called_user", "caller_id", "invoice_numbers", "q850_cause", "siprec",
+        "invoice_numbers", "q850_cause", "siprec",
     },
     "fields that are set by their names": {
         "last_reinvite", "sdp_origins",
