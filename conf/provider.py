@@ -50,8 +50,8 @@ NumberClass = Literal["national", "mobile", "international", "premium", "satelli
 
 
 @sipherd.user_settings
-class Service(BaseModel):
-    """The settings of each user."""
+class Service(BaseModel, frozen=True):
+    """The settings of each user. They are immutable, so all users without any of their own share one object."""
 
     forward_always: Number = ""
     forward_busy: Number = ""
@@ -61,7 +61,7 @@ class Service(BaseModel):
     ring_seconds: int = Field(25, ge=5, le=120)
     do_not_disturb: bool = False
     reject_anonymous: bool = False
-    open_days: tuple[Day, ...] = DAYS  # not a list, whose default would be copied for each call
+    open_days: tuple[Day, ...] = DAYS
     open_hours: Hours = ALL_DAY
     barred: tuple[NumberClass, ...] = ("premium", "satellite")
     call_limit: int = Field(2, ge=0)  # concurrent calls to carriers
@@ -230,7 +230,7 @@ async def add_to_spending(server: sipherd.Server, event: sipherd.Event) -> None:
 
 def spending_key(server: sipherd.Server, aor: str) -> str:
     """Return the key of a user's spending of today."""
-    return f"{server.now(TIME_ZONE).date()} {aor}"
+    return f"{server.now(TIME_ZONE).date().isoformat()} {aor}"
 
 
 # -- Star codes and message waiting --------------------------------------------------------------

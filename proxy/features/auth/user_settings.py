@@ -76,6 +76,15 @@ def _encode(values: Mapping[str, Any]) -> bytes:
         raise InvalidSettings([SettingProblem(tuple(values), f"cannot be stored as JSON: {error}")]) from None
 
 
+def _is_immutable(settings: BaseModel) -> bool:
+    """Return True for a frozen model without private attributes whose values are hashable, unlike lists."""
+    try:
+        hash(settings)
+    except TypeError:
+        return False
+    return bool(settings.model_config.get("frozen")) and not settings.__private_attributes__
+
+
 class SettingsSchema:
     """The model that a policy has declared with `@sipherd.user_settings`. Raises TypeError if it is unsuitable."""
 
@@ -89,11 +98,15 @@ class SettingsSchema:
                 raise TypeError(f"the setting {name} must not have an alias")
         self.model = model
         self.field_names = model.model_fields.keys()
-        model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
+        defaults = model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
+        is_shareable = _is_immutable(defaults) and not any(each.default_factory for each in model.model_fields.values())
+        self._shared_defaults = defaults if is_shareable else None
         self._validate_json = model.__pydantic_validator__.validate_json
 
     def load_if_valid(self, stored: str) -> BaseModel | None:
         """Parse stored settings faster than `load`, or return None if that may find a problem."""
+        if not stored and self._shared_defaults is not None:
+            return self._shared_defaults
         try:
             if stored and not orjson.loads(stored).keys() <= self.field_names:
                 return None
