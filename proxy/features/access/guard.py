@@ -42,11 +42,11 @@ class AccessGuard(Feature):
         message, worker = forwarding_state.message, forwarding_state.worker
         if is_refer(message):
             return partial(identify_refer_sender, policy)
-        if len(forwarding_state.dialog_id) > 0 or not _may_be_command(message) or Authentication not in worker.features:
+        if len(forwarding_state.dialog_id) > 0 or not _may_be_command(message):
             return policy
-        return (
-            partial(identify_command_sender, policy) if has_several_tenants(worker.registrar.rules.domains) else policy
-        )
+        if worker.features.get(Authentication) is None or not has_several_tenants(worker.registrar.rules.domains):
+            return policy
+        return partial(identify_command_sender, policy)
 
     def before_relay(self, request: ProxyRequest, targets: list[Target] | None) -> None:
         """Reject a request whose actor may not send it, or have its branches checked once they are resolved."""
@@ -55,7 +55,7 @@ class AccessGuard(Feature):
         may_replace = forwarding.is_invite and may_reference_dialog(message)
         if not (may_replace or _may_be_command(message)):
             return
-        if received.is_from_peer_node or Authentication not in received.worker.features:
+        if received.is_from_peer_node or received.worker.features.get(Authentication) is None:
             return
         if is_refer(message):
             reject_refer_if_unauthorized(request, targets)

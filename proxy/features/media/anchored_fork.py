@@ -121,6 +121,7 @@ class SdpRewritingFork(Fork):
         (RFC 3261 §12.2.2). The sender gets 491 instead, after which it tries again (§14.1).
         """
         now = self.worker.now
+        self._refresh_dialog(offer is not None and offer is not self.original_request)
         self.rewritten_offers[offer_key] = offer
         for branch in self.branches_awaiting_offer.pop(offer_key):
             if branch.state != RESOLVING_DNS:
@@ -132,6 +133,11 @@ class SdpRewritingFork(Fork):
                 self.close_branch(branch, 491, None, now)
             else:
                 self.send_branch(branch, now)
+
+    def _refresh_dialog(self, is_sdp_rewritten: bool) -> None:
+        """Read the record of a new call after its SDP was stored. The next write would otherwise be done twice."""
+        if is_sdp_rewritten and not self.is_in_dialog and not self.final_status:
+            self.legs.dialog.reload()
 
     def discard_failure_responses(self) -> None:
         """Discard the branches' stored failure responses. For an in-dialog request, also undo its
@@ -173,6 +179,7 @@ class SdpRewritingFork(Fork):
     def _on_response_rewritten(self, response: Message | None) -> None:
         """Forward the first queued response as rewritten, or unchanged if the relay failed."""
         branch, message = self.queued_responses.pop(0)
+        self._refresh_dialog(response is not None and response is not message)
         self._process_response(branch, response or message)
         self._process_queued_responses()
 

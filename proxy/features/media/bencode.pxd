@@ -1,6 +1,6 @@
 cimport cython
 from proxy.sip.bytes_builder cimport BytesBuilder
-from proxy.sip.grammar cimport slice_equals
+from proxy.sip.grammar cimport find_byte, slice_equals
 
 cdef int _MAX_NESTING_DEPTH
 
@@ -27,11 +27,13 @@ cdef class BencodeReader:
     @cython.locals(kind=int, depth=Py_ssize_t)
     cdef _skip_value(self)
     @cython.locals(p="const unsigned char *")
-    cdef int _peek(self) except -1
-    cdef bint _skip_end_marker(self) except -1
+    cdef inline int _peek(self) except -1
+    cdef inline bint _skip_end_marker(self) except -1
     @cython.locals(p="const unsigned char *", start=Py_ssize_t)
     cdef object _read_integer(self)
     @cython.locals(p="const unsigned char *", start=Py_ssize_t)
     cdef bytes _read_string(self)
-    @cython.locals(start=Py_ssize_t, length=Py_ssize_t, byte=int)
+    @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
+    cdef Py_ssize_t _skip_integer(self) except -1
+    @cython.locals(p="const unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, length=Py_ssize_t)
     cdef Py_ssize_t _skip_string(self) except -1

@@ -10,7 +10,7 @@ import cython
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.sip.grammar import slice_equals
+    from proxy.sip.grammar import find_byte, slice_equals
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 _MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
@@ -130,12 +130,20 @@ class BencodeReader:
                 depth += -1 if kind == ord("e") else 1
                 self.offset += 1
             elif kind == ord("i"):
-                while not self._skip_end_marker():
-                    self.offset += 1
+                self._skip_integer()
             else:
                 self._skip_string()
             if not depth:
                 return
+
+    def _skip_integer(self) -> int:
+        """Move past an integer, and return the offset of its digits."""
+        start = self.offset + 1
+        end = find_byte(self.data, start, len(self.data), ord("e"))
+        if end < 0:
+            raise ValueError("bencode is truncated")
+        self.offset = end + 1
+        return start
 
     def _peek(self) -> int:
         if self.offset >= len(self.data):
@@ -151,10 +159,7 @@ class BencodeReader:
         return True
 
     def _read_integer(self) -> int:
-        start = self.offset + 1
-        while not self._skip_end_marker():
-            self.offset += 1
-        p = self.data
+        p, start = self.data, self._skip_integer()
         if self.offset == start + 2 and ord("0") <= p[start] <= ord("9"):
             return p[start] - ord("0")
         return int(p[start : self.offset - 1])
@@ -166,16 +171,14 @@ class BencodeReader:
 
     def _skip_string(self) -> int:
         """Move past a string, and return the offset of its text."""
-        start, length = self.offset, 0
-        byte = self._peek()
-        while ord("0") <= byte <= ord("9") and length <= len(self.data):
-            length = 10 * length + byte - ord("0")
-            self.offset += 1
-            byte = self._peek()
-        if self.offset == start or byte != ord(":"):
+        p, size = self.data, len(self.data)
+        offset, length = self.offset, 0
+        while offset < size and ord("0") <= p[offset] <= ord("9") and length <= size:
+            length = 10 * length + p[offset] - ord("0")
+            offset += 1
+        if offset == self.offset or offset == size or p[offset] != ord(":"):
             raise ValueError("a bencode string has no valid length")
-        start = self.offset + 1
-        self.offset = start + length
-        if self.offset > len(self.data):
+        self.offset = offset + 1 + length
+        if self.offset > size:
             raise ValueError("a bencode string is truncated")
-        return start
+        return offset + 1
