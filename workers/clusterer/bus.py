@@ -305,10 +305,13 @@ class ClusterBus:
             if socket not in ready_sockets:
                 continue
             for _ in range(limit):
-                if not has_message(socket):
-                    break  # cheaper than an exception from recv
+                if not has_message(socket):  # cheaper than an exception from recv
+                    self.poller.mark_drained(socket)
+                    break
                 try:
-                    parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
+                    parts = [socket.recv(zmq.NOBLOCK, copy=False)]
+                    while parts[-1].more:  # `recv_multipart` would query the socket for this
+                        parts.append(socket.recv(zmq.NOBLOCK, copy=False))
                 except zmq.Again:
                     break
                 self._accept_frame(parts, frames)

@@ -42,12 +42,19 @@ class ZmqEpollPoller:
             self._maybe_readable_sockets.discard(source)
         self._epoll.unregister(fd)
 
+    def mark_drained(self, socket: Socket) -> None:
+        """Note that a socket was just found to have no message, so that the next `poll` need not ask it."""
+        self._maybe_readable_sockets.discard(socket)
+
     def poll(self, timeout_ms: int) -> set[Socket | int]:
         """Wait up to `timeout_ms` and return the sockets and descriptors that are ready."""
-        ready: set[Socket | int] = {item for item in self._maybe_readable_sockets if has_message(item)}
+        if self._maybe_readable_sockets:
+            self._maybe_readable_sockets = set(filter(has_message, self._maybe_readable_sockets))
+        ready: set[Socket | int] = {*self._maybe_readable_sockets}
         for fd, _ in self._epoll.poll(0 if ready else timeout_ms / 1_000, MAX_EPOLL_EVENTS):
-            ready.add(self._sockets.get(fd, fd))
-        self._maybe_readable_sockets = {item for item in ready if isinstance(item, zmq.Socket)}
+            if (socket := self._sockets.get(fd)) is not None:
+                self._maybe_readable_sockets.add(socket)
+            ready.add(fd if socket is None else socket)
         return ready
 
 
