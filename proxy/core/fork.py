@@ -456,6 +456,8 @@ class Fork(ResponseContext):
             if self.dialog_observer is not None:
                 self.dialog_observer.forks.on_fork_succeeded(self)
             self.forwarding = _FREED_REQUEST_PLACEHOLDER
+            if self.is_invite and self.response_rewriter is not None:
+                self.response_rewriter.release_request()
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's timeout or transport error by trying the target's next address. If

@@ -121,6 +121,14 @@ class ReplyRewriter:
             reply.outgoing_message, changes.line_edits, changes.added_lines() + added_header_lines
         )
 
+    def release_request(self) -> None:
+        """Keep only what a repeated 2xx needs, because an answered INVITE's fork stays in memory for 32 seconds."""
+        listener, our_name = self.forwarding.listener, self.forwarding.our_name_in_responses
+        originals, strips_path = self.forwarding.headers_before_rewrite, self.forwarding.strips_path_from_response
+        self.forwarding = ForwardingState.__new__(ForwardingState)
+        self.forwarding.listener, self.forwarding.our_name_in_responses = listener, our_name
+        self.forwarding.headers_before_rewrite, self.forwarding.strips_path_from_response = originals, strips_path
+
     def _put_our_name_in_contact(self, reply: Reply) -> None:
         """Show a gateway with `our_name` that name in Contact, unless the policy has set the header."""
         index, forwarding = reply.message.first_header_index(CONTACT), self.forwarding

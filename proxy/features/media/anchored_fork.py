@@ -8,7 +8,7 @@ as not yet received. Everything else works as in any fork.
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from proxy.core.branch import Branch
 from proxy.core.branch_states import RESOLVING_DNS
@@ -26,6 +26,7 @@ from proxy.sip.address import Address, parse_hostport_with_uri_params
 from proxy.sip.message import Message
 
 _OFFER_REJECTIONS: Final = (406, 415, 488)
+_FREED_REQUEST: Final[Any] = None
 
 
 def create_sdp_rewriting_fork(forwarding_state: ForwardingState, dialog: Dialog) -> Fork:
@@ -193,6 +194,9 @@ class SdpRewritingFork(Fork):
                 Fork.on_branch_response(self, branch, message, now)
         except BadMessage as error:
             self.on_unusable_response(branch, message, error, now)
+        if 200 <= self.final_status < 300 and not self.is_in_dialog:  # the fork stays in memory for 32 seconds
+            self.original_request = _FREED_REQUEST
+            self.rewritten_offers.clear()
 
     def _has_another_offer(self, branch: Branch, status: int) -> bool:
         """Return True if a transfer target has rejected a guessed media profile, and another one is left."""
