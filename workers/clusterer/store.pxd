@@ -26,7 +26,7 @@ cdef class ReplicatedTableStore:
 
     @cython.locals(
         reader=TableChangeLogReader, ring=ChangeLogRingBuffer, keys=list, state=int, table=int,
-        adapter=TableReplicationAdapter, count=Py_ssize_t
+        adapter=TableReplicationAdapter, count=Py_ssize_t, key=bytes
     )
     cpdef Py_ssize_t encode_unread_changes(
         self, Py_ssize_t limit, long long now, ChangeEncoder encoder

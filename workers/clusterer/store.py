@@ -97,7 +97,9 @@ class ReplicatedTableStore:
             if self._ring_positions_of_own_writes and ring.next_read_position in self._ring_positions_of_own_writes:
                 self._ring_positions_of_own_writes.discard(ring.next_read_position)
             elif adapter is not None:
-                keys.append(ring.last_read_key)
+                key = ring.last_read_key
+                if not keys or keys[-1] != key:  # a policy writes a new call's record several times
+                    keys.append(key)
                 count += 1
         self._encode_records(adapter, keys, encoder)
         return count

@@ -21,7 +21,6 @@ _BURST_RECORDS_PER_MS: Final = 0.25
 MAX_BURST_ITERATIONS: Final = 100
 _BURST_ITERATIONS_PER_MS: Final = 0.04
 TRICKLE_SLEEP_MS: Final = 20
-_STEADY_LOAD_CREDIT: Final = 10  # iterations; a pause of 250 ms earns this many
 CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
 
 
@@ -44,11 +43,6 @@ class ReplicationThrottle:
         self._burst_credit = 0.0  # in records
         # the last iteration exceeded `CPU_TIME_BEFORE_YIELDING_NS`
         self.last_iteration_exceeded_cpu_limit = False
-
-    @property
-    def is_load_steady(self) -> bool:
-        """True if records have been replicated without a pause for some seconds."""
-        return self._iteration_credit < _STEADY_LOAD_CREDIT
 
     def on_tick(self, now: int) -> None:
         """Record that a replication step starts now, and compute when the next one may start.
