@@ -29,7 +29,7 @@ _OUTPUT_FILE_HEADER_COMMENT = (
 # Each operation adds the functions that the earlier ones have not used.
 _PROFILED_OPERATIONS = (
     *("register", "call@2", "yealink", "digest", "tracked", "trunk", "provider-carrier"),
-    *("provider-phone", "media", "hidden", "tcp-call", "tls-call"),
+    *("provider-phone", "media", "service-phone", "service-carrier", "hidden", "tcp-call", "tls-call"),
 )
 # Modules of which the profiled operations run only a part of what a real worker runs.
 _MODULES_WITH_ALL_FUNCTIONS_HOT = (
