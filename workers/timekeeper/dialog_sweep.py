@@ -157,7 +157,7 @@ class DialogExpirySweep(DialogSweep):
             lines = [self._format_cdr(item) for item in ended]
             if self._cdr_file is not None and not self._write_cdrs(self._cdr_file, lines):
                 return False
-            if is_reported and not self._queue_webhook_cdrs(lines):
+            if is_reported and not self._queue_webhook_cdrs(ended, lines):
                 return False
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
@@ -170,15 +170,15 @@ class DialogExpirySweep(DialogSweep):
     def _format_cdr(self, dialog: Dialog) -> bytes:
         return format_cdr(dialog, self._cdr_variables)
 
-    def _queue_webhook_cdrs(self, lines: list[bytes]) -> bool:
-        """Queue a webhook event for each ended call in `lines`, which are CDRs in JSON.
+    def _queue_webhook_cdrs(self, ended: list[Dialog], lines: list[bytes]) -> bool:
+        """Queue a webhook event for each ended call. `lines` are their CDRs in JSON.
 
         Return False, queuing nothing, if the webhook's outbox file is not open yet.
         """
         assert self._event_history_writer is not None
         webhook = self._event_history_writer.webhook
         if webhook.can_accept_events:
-            webhook.queue_ended_calls(lines)
+            webhook.queue_ended_calls(ended, lines)
         return webhook.can_accept_events
 
     def _write_cdrs(self, file: CdrFile, lines: list[bytes]) -> bool:

@@ -8,7 +8,7 @@ Events that the policy handles with `on_event` also go to a worker.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +22,7 @@ from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.dialog.encoding.record import is_record_well_formed
 from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
+from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
 from proxy.shm.batch_scan import iter_batches
@@ -179,27 +180,29 @@ class WebhookOutboxWriter:
         data = {name: cdr[name] for name in _CALL_STARTED_FIELDS}
         self._publish_event("call_started", str(cdr["did"]).encode(), at_ms, data)
 
-    def queue_ended_calls(self, cdr_lines: list[bytes]) -> None:
-        """Queue a `call_ended` event for each answered call among CDRs in JSON, and `call_failed` for any other.
+    def queue_ended_calls(self, calls: Sequence[DialogView], cdr_lines: Sequence[bytes]) -> None:
+        """Queue a `call_ended` event with the CDR of each answered call, and a `call_failed` event for any other.
 
         If an answer may not have been reported yet, a `call_started` event is queued first.
         """
         wanted = set(filter(self.is_subscribed_to_event, _CALL_EVENTS))
         reported_until_ms = self.call_answered_watermark_ms - MAX_ANSWER_DETECTION_DELAY_MS
-        for line in cdr_lines:
-            cdr = orjson.loads(line)
-            name = "call_ended" if cdr["answer"] else "call_failed"
-            if cdr["answer"] and "call_started" in wanted and round(cdr["answer"] * 1_000) > reported_until_ms:
-                self.queue_call_started(cdr, round(cdr["answer"] * 1_000))
+        for call, line in zip(calls, cdr_lines, strict=True):
+            answered_ms = call.answered_ms
+            name = "call_ended" if answered_ms else "call_failed"
+            if answered_ms and answered_ms > reported_until_ms and "call_started" in wanted:
+                self.queue_call_started(orjson.loads(line), answered_ms)
             if name in wanted:
-                self._add_event(name, cdr["did"].encode(), round(cdr["end"] * 1_000), cdr["call_id"], line.rstrip())
+                did = line.split(b'"', 4)[3]  # the first field; decoding all would take longer than writing them
+                self._add_event(name, did, call.ended_ms, call.call_id, line.rstrip())
         self._policy_events.wake_workers()
 
     def _publish_event(self, name: str, identity: bytes, at_ms: int, data: Mapping[str, object]) -> None:
-        self._add_event(name, identity, at_ms, str(data.get("call_id") or data.get("aor") or ""), orjson.dumps(data))
+        subject = str(data.get("call_id") or data.get("aor") or "").encode()
+        self._add_event(name, identity, at_ms, subject, orjson.dumps(data))
         self._policy_events.wake_workers()
 
-    def _add_event(self, name: str, identity: bytes, at_ms: int, subject: str, data_json: bytes) -> None:
+    def _add_event(self, name: str, identity: bytes, at_ms: int, subject: bytes, data_json: bytes) -> None:
         """Queue an event without waking a worker. One worker gets all events of a `subject`, and so in order."""
         key = name.encode() + b"\0" + identity
         header = orjson.dumps({"type": name, "time": ms_to_seconds(at_ms), "node": self._node_id})
@@ -210,7 +213,7 @@ class WebhookOutboxWriter:
             self._events_sent_to_policy[key] = None
             if len(self._events_sent_to_policy) > _MAX_EVENTS_IN_DUPLICATE_FILTER:
                 self._events_sent_to_policy.popitem(last=False)
-            self._policy_events.add(subject.encode(), event)
+            self._policy_events.add(subject, event)
 
 
 class AnsweredCallReporter:
