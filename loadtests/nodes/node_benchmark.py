@@ -121,7 +121,6 @@ class NodeBenchmark(WorkerBenchmark):
             "inbox_eventfds": [wakeup_fd] * len(tables.inboxes),
             "eventfds_of_change_readers": [wakeup_fd] * MAX_RING_READERS,
             "sockets": [[self.server_socket.fileno()]],
-            "other_worker_sockets_by_fd": [[]],
             "listeners": [Address.parse(b"127.0.0.1", self.server_socket.getsockname()[1])],
             "secret": bytes(32),
             "config_reload_state": ConfigReloadCoordinator(),

@@ -76,7 +76,6 @@ def create_context(
         listeners=[Address.parse(item.host.encode(), item.port) for item in config.listen.udp],
         listener_ids_by_draining_worker={},
         sockets=[],
-        other_worker_sockets_by_fd=[],
         stream_tables=_create_stream_tables(config, snapshot, cleanup),
         tables=tables,
         inbox_eventfds=[unread_fd for _ in tables.inboxes],

@@ -72,7 +72,6 @@ class ChildProcessContext:
         "log",
         "log_levels",
         "lookups_mailbox",
-        "other_worker_sockets_by_fd",
         "policy_bytecode",
         "predecessor_last_heartbeat_at",
         "process_table_row",
@@ -94,8 +93,6 @@ class ChildProcessContext:
     index: int  # for a worker, its index in the worker table (proxy/shm/worker_table.py)
     is_first_process_of_role: bool  # first of the children of this role that were started together
     process_table_row: int  # row in tables.process_table
-    # per listener, another worker's sockets, read if that worker stalls
-    other_worker_sockets_by_fd: list[list[int]]
     sockets: list[list[int]]  # per listener, the descriptors this child reads and sends by
     listeners: list[Address]
     # by worker index: its number for each of `listeners`, or -1

@@ -254,9 +254,8 @@ class SupervisorResources:
         generation = next(item for item in generations if slot.generation in {0, item.number})
         if generation.state is WorkerGenerationState.PREPARING:  # loading the policy must not starve the old workers
             priority.restore_priority(self.child_nice_value)
-        sockets = self._worker_socket_fds(slot, generation, 0)
-        neighbours = self._worker_socket_fds(slot, generation, 1)
-        self._close_sockets_except(set(chain(*sockets, *neighbours)))
+        sockets = self._worker_socket_fds(slot, generation)
+        self._close_sockets_except(set(chain(*sockets)))
         if self.stream_tables is not None and slot.spec.role != STREAMS_PROCESS_ROLE_NAME:
             self.stream_tables.stop_listening()
         return ChildProcessContext(
@@ -267,7 +266,6 @@ class SupervisorResources:
             is_first_process_of_role=slot.position_in_generation == 0,
             process_table_row=slot.row,
             sockets=sockets,
-            other_worker_sockets_by_fd=neighbours,
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
             listener_ids_by_draining_worker=_listener_numbers_by_old_worker(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
@@ -327,20 +325,11 @@ class SupervisorResources:
         priority.restore_priority(self.child_nice_value)
         os.write(self.readiness_pipe[1], _PID_STRUCT.pack(os.getpid()))
 
-    def _worker_socket_fds(
-        self, slot: ChildProcessSlot, generation: WorkerGeneration, positions_after_slot: int
-    ) -> list[list[int]]:
-        """Return the UDP socket descriptors of a worker, as one list per listening address.
-
-        Args:
-            slot: The supervisor's record of a worker.
-            generation: The set of workers that it belongs to.
-            positions_after_slot: 0 selects the worker's own sockets. 1 selects those of the next
-                worker in `generation`, which this worker helps to read when that one falls behind.
-        """
-        if not slot.generation or positions_after_slot >= len(generation.slots):
+    def _worker_socket_fds(self, slot: ChildProcessSlot, generation: WorkerGeneration) -> list[list[int]]:
+        """Return the UDP socket descriptors of a worker of `generation`, as one list per listening address."""
+        if not slot.generation or not generation.slots:
             return []
-        reader = (slot.position_in_generation + positions_after_slot) % len(generation.slots)
+        reader = slot.position_in_generation % len(generation.slots)
         return [
             self.reuseport_groups_by_endpoint[endpoint].fds[reader :: len(generation.slots)]
             for endpoint in generation.endpoints

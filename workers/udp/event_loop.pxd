@@ -13,7 +13,6 @@ from workers.udp.traffic cimport TrafficStats
 from workers.system.wakeups cimport ChangeLogNotifier
 
 cdef int DATAGRAMS_FROM_OTHER_WORKERS, WORKER_WAKEUPS_BY_IPC_MESSAGE
-cdef int DATAGRAMS_READ_FOR_OTHER_WORKER
 cdef int RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, DATAGRAMS_DROPPED_AFTER_WORKER_STALL, EVENT_LOOP_ITERATIONS
 cdef int _MAX_DATAGRAMS_PER_BATCH, _EVENT_COUNT_IF_NOT_POLLED, TRANSPORT_ERROR_STIMULUS
@@ -65,8 +64,6 @@ cdef class WorkerEventLoop:
     cdef double next_epoll_under_load_at
     cdef readonly Py_ssize_t batch_size
     cdef double cpu_seconds_after_last_full_batch
-    cdef public dict other_worker_sockets_by_fd
-    cdef public list readable_other_worker_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
     cdef readonly list deferred_callbacks
@@ -93,10 +90,6 @@ cdef class WorkerEventLoop:
     cdef _report_queue_delay(self, long long now_ns)
     @cython.locals(wall_ns="long long")
     cdef long long _update_clocks(self) except? 0
-    @cython.locals(count=Py_ssize_t, sock=BatchSocket)
-    cdef Py_ssize_t _read_other_worker_sockets(
-        self, long long now_ns, long long max_wait_ns, list batch
-    ) except -1
     @cython.locals(count=Py_ssize_t)
     cdef _discard_stale_datagrams(self, double stalled_s)
     cdef _on_stall(self, double stalled_s)

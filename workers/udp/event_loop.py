@@ -21,7 +21,6 @@ from proxy.limits.backlog import BacklogMonitor
 from proxy.limits.counters import (
     DATAGRAMS_DROPPED_AFTER_WORKER_STALL,
     DATAGRAMS_FROM_OTHER_WORKERS,
-    DATAGRAMS_READ_FOR_OTHER_WORKER,
     EVENT_LOOP_ITERATIONS,
     RECEIVED_DATAGRAMS,
     SEND_ERRORS,
@@ -103,8 +102,6 @@ class WorkerEventLoop:
         self.resolver = resolver
         self.active_dns_lookups = resolver.active_lookups
         self.waiting_lookups_by_dns_query = resolver.waiting_lookups_by_dns_query
-        self.other_worker_sockets_by_fd: dict[int, DatagramSocket] = {}  # the next worker's, read if epoll reports them
-        self.readable_other_worker_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
@@ -292,8 +289,6 @@ class WorkerEventLoop:
         self.ready_epoll_event_count = _EVENT_COUNT_IF_NOT_POLLED
         if self.oldest_backlog_wait_ns == 0:
             self.sockets_emptied_at = now
-        if self.readable_other_worker_sockets:
-            count += self._read_other_worker_sockets(now_ns, max_wait_ns, batch)
         if len(batch) < count:
             self.call_dispatcher.wake_sleeping_workers()
         return count
@@ -329,20 +324,6 @@ class WorkerEventLoop:
         fills.append(self.ipc_inbox.used_bytes / self.ipc_inbox.capacity_bytes)
         return max(fills)
 
-    def _read_other_worker_sockets(self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]) -> int:
-        """Read datagrams from the sockets of another worker, namely the next one in the sequence of workers.
-
-        At low traffic, each worker also watches those sockets to reduce latency (neighbours.py).
-        Append the datagrams that this worker must process to `batch`, and return the total number
-        read.
-        """
-        count = 0
-        for sock in self.readable_other_worker_sockets:
-            count += sock.receive(self.call_dispatcher, now_ns, max_wait_ns, batch, _MAX_DATAGRAMS_PER_BATCH)
-        self.readable_other_worker_sockets = []
-        self.counters.add(DATAGRAMS_READ_FOR_OTHER_WORKER, count)
-        return count
-
     def _on_stall(self, stalled_s: float) -> None:
         """Delay the timers after the worker has not run for a while.
 
@@ -365,7 +346,7 @@ class WorkerEventLoop:
         now could undo a newer registration made on that node.
         """
         count = 0
-        for sock in (*self.sockets_being_read, *self.other_worker_sockets_by_fd.values()):
+        for sock in self.sockets_being_read:
             count += sock.discard_queued()
         self.counters.add(DATAGRAMS_DROPPED_AFTER_WORKER_STALL, count)
         self.worker.log.warning("stood still", seconds=round(stalled_s, 1), dropped=count)
@@ -373,7 +354,7 @@ class WorkerEventLoop:
     def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
         self.flood_guard = guard
-        for sock in (*self.sockets, *self.other_worker_sockets_by_fd.values()):
+        for sock in self.sockets:
             sock.flood_guard = guard
 
     def _update_clocks(self) -> int:
@@ -525,8 +506,6 @@ class WorkerEventLoop:
                 self.counters.add(WORKER_WAKEUPS_BY_IPC_MESSAGE, 1)
             elif fd in self.read_handler_by_fd:
                 self.ready_read_handlers.append(self.read_handler_by_fd[fd])
-            elif fd in self.other_worker_sockets_by_fd:
-                self.readable_other_worker_sockets.append(self.other_worker_sockets_by_fd[fd])
             else:
                 other_events = other_events or []
                 other_events.append((fd, self.poller.ready_event_masks[index]))

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.features.new_bindings.replication_wait import NewBindingWait
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from workers.system.descriptors import EPOLLEXCLUSIVE
 from workers.udp.census import TransactionCensus
 from workers.udp.draining import DrainingCallRegistry
 from workers.udp.shutdown import (
@@ -165,8 +164,7 @@ class WorkerLifecycle:
         for fd in current_fds - wanted_fds:
             self.poller.unregister(fd)
         for fd in wanted_fds - current_fds:
-            # the kernel wakes only one of the sleeping readers (neighbours.py)
-            self.poller.register(fd, select.EPOLLIN | EPOLLEXCLUSIVE)
+            self.poller.register(fd, select.EPOLLIN)
         self.event_loop.sockets_being_read = sockets
 
     def _drain(self) -> None:

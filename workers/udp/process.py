@@ -76,7 +76,6 @@ from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
-from workers.udp.neighbours import SocketWorkStealer
 from workers.udp.overload import LostRequestWatch, OverloadLogger, random_salt_for_load_shedding
 from workers.udp.policy_tasks import TaskLinks
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
@@ -157,8 +156,6 @@ class UdpWorker:
             _find_draining_workers(process_context),
             self._install_policy,
         )
-        next_sockets = wrap_datagram_sockets(process_context.other_worker_sockets_by_fd)
-        self.next_worker_socket_watcher = SocketWorkStealer(next_sockets, self.loop, self.poller)
         self._setup_features(revision)
 
     def _setup_features(self, revision: PreparedWorkerConfig) -> None:
@@ -355,11 +352,7 @@ class UdpWorker:
                 last_checked_at = self.worker_context.now
                 process_context.heartbeat()
                 scheduling.adapt_to_load()
-                keeps_running = lifecycle.execute_supervisor_command()
-                self.next_worker_socket_watcher.update_watched_sockets(
-                    lifecycle.current_supervisor_command is WorkerCommand.SERVE
-                )
-                if not keeps_running:
+                if not lifecycle.execute_supervisor_command():
                     return self.finish_and_exit()
                 loop.max_next_sleep_s = self.max_idle_between_heartbeats_s()
             ready = loop.run_until_heartbeat_or_control_event(last_checked_at)

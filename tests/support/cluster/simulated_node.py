@@ -372,7 +372,6 @@ class SimulatedNode:
             is_first_process_of_role=index == 0,
             process_table_row=ROWS[role],
             sockets=[[self._sockets[self.workers.index(role) if role in WORKERS else 0]]],
-            other_worker_sockets_by_fd=[[]],
             listeners=[Address.parse(self.config.listen.udp[0].host.encode(), 5060)],
             listener_ids_by_draining_worker=listeners_by_replaced_slot,
             inbox_eventfds=[eventfd] * len(self.tables.inboxes),

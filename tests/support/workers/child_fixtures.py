@@ -80,7 +80,6 @@ def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         listener_ids_by_draining_worker={},
         process_table_row=2,
         sockets=[],
-        other_worker_sockets_by_fd=[],
         listeners=[],
         inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
         wakeup_fd=wakeup_fd,

@@ -32,7 +32,7 @@ class Harness:
             3,
             getattr(context, "lookups_mailbox", None),
         )
-        context.sockets, context.other_worker_sockets_by_fd = ([[sock.fileno()] for sock in listening], [[]])
+        context.sockets = [[sock.fileno()] for sock in listening]
         context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
         context.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
         for fd in (context.stop_fd, context.supervisor_liveness_fd, context.inbox_eventfds[0]):

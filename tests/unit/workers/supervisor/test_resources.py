@@ -109,9 +109,9 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     assert (context.index, context.is_first_process_of_role) == (1, False)
     assert (context.process_table_row, context.predecessor_last_heartbeat_at) == (slot.row, 77.0)
     assert (context.role, context.log_levels) == ("udp worker", output.log_levels)
-    assert (context.sockets, context.other_worker_sockets_by_fd) == ([group.fds[1:2]], [group.fds[2:]])
+    assert context.sockets == [group.fds[1:2]]
     assert [is_open(child_slot.stop_fd) for child_slot in family.slots] == [False, False, True, False]
-    assert [*map(is_open, group.fds)] == [False, True, True]
+    assert [*map(is_open, group.fds)] == [False, True, False]
     assert not any(
         map(is_open, (resources.supervisor_liveness_pipe[1], resources.readiness_pipe[0], output.pipe.reader))
     )
@@ -129,7 +129,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
         ("faulthandler.register", signals.DUMP_STACK_SIGNAL),
         ("priority.restore_priority", 3),
     ]
-    for fd in (ready, *group.fds[1:]):
+    for fd in (ready, group.fds[1]):
         os.close(fd)
 
 
@@ -165,7 +165,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
     )
     context = resources.init_forked_child(slots[0], slots, [old, new])
     assert (context.index, context.is_first_process_of_role, context.predecessor_last_heartbeat_at) == (3, True, 0.0)
-    assert (context.sockets, context.other_worker_sockets_by_fd) == ([one[:1], two[:1]], [one[1:], two[1:]])
+    assert context.sockets == [one[:1], two[:1]]
     assert [listener.hostport.decode() for listener in context.listeners] == [*map(str, endpoints)]
     assert context.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
@@ -173,7 +173,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
         assert (process.pid, process.role, process.program_version) == (os.getpid(), role, VERSION)
         assert process.program_directory[-9:] == INSTALLATION_DIRECTORY[-9:]
         assert 1e9 < process.started_at <= time.time()
-    for fd in (*one, *two):
+    for fd in (one[0], two[0]):
         os.close(fd)
 
 

@@ -125,18 +125,15 @@ def worker_of(generation: int, number: int) -> ChildProcessSlot:
     return ChildProcessSlot(spec, 2 * generation + number, 0, generation=generation, position_in_generation=number)
 
 
-def test_each_worker_reads_own_and_neighbour_sockets():
+def test_each_worker_reads_its_share_of_the_sockets():
     """A worker reads several sockets of a group that used to be larger."""
     one, two = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2))
     groups = {one: SimpleNamespace(fds=[10, 11, 12, 13]), two: SimpleNamespace(fds=[20, 21])}
     slots = [worker_of(1, 0), worker_of(1, 1)]
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
     resources: Any = SimpleNamespace(reuseport_groups_by_endpoint=groups)
-    results = [
-        [SupervisorResources._worker_socket_fds(resources, slot, generation, n) for n in (0, 1, 2)] for slot in slots
-    ]
-    even, uneven = [[10, 12], [20]], [[11, 13], [21]]
-    assert results == [[even, uneven, []], [uneven, even, []]]
+    results = [SupervisorResources._worker_socket_fds(resources, slot, generation) for slot in slots]
+    assert results == [[[10, 12], [20]], [[11, 13], [21]]]
 
 
 def test_listeners_are_mapped_to_predecessor_numbers():

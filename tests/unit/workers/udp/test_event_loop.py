@@ -150,25 +150,6 @@ def test_only_readable_sockets_are_read(loop):
     assert (first.reads, second.reads, loop.counters.get(counter_ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
 
-def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
-    fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.other_worker_sockets_by_fd = {fds[0]: DelayedSocket(1_000, 3), fds[1]: DelayedSocket(1_000, 4)}
-    own = DelayedSocket(1_000, 1)
-    loop.run_iteration()
-    own.fd, loop.sockets_being_read = fds[2], [own]
-    assert wait_with(loop, lambda timeout, limit: [(fd, select.EPOLLIN) for fd in fds]) == []
-    loop.run_iteration()
-    loop.sockets_being_read = []
-    loop.run_iteration()
-    columns = (
-        counter_ids.DATAGRAMS_READ_FOR_OTHER_WORKER,
-        counter_ids.RECEIVED_DATAGRAMS,
-        counter_ids.EVENT_LOOP_ITERATIONS,
-    )
-    assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.other_worker_sockets_by_fd[fds[0]].max_delay_ns == own.max_delay_ns > 0
-
-
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
     loop.sockets_being_read.append(BackloggedSocket())  # type: ignore[arg-type]
     loop.last_iteration_at = time.monotonic() - 10
@@ -195,7 +176,6 @@ class BackloggedSocket(BatchSocket):
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.sockets_being_read.append(BackloggedSocket())  # type: ignore[arg-type]
-    loop.other_worker_sockets_by_fd[9] = neighbour = BackloggedSocket()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 3
@@ -204,10 +184,10 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
         later = time.monotonic() + 2.5
         patch.setattr(time, "monotonic", lambda: later)
         loop.run_iteration()
-    assert loop.sockets_being_read[0].waits == neighbour.waits == 0
-    assert counters.get(counter_ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL) == 6
+    assert loop.sockets_being_read[0].waits == 0
+    assert counters.get(counter_ids.DATAGRAMS_DROPPED_AFTER_WORKER_STALL) == 3
     _, event, logged = world.log.events[-1]
-    assert (event, logged["dropped"], logged["seconds"] >= 2.5) == ("stood still", 6, True)
+    assert (event, logged["dropped"], logged["seconds"] >= 2.5) == ("stood still", 3, True)
 
 
 class DelayedSocket(BackloggedSocket):
@@ -408,8 +388,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
 
 def test_all_sockets_use_current_flood_guard(loop):
     own, others = BackloggedSocket(), BackloggedSocket()
-    loop.sockets.append(own)  # type: ignore[arg-type]
-    loop.other_worker_sockets_by_fd[5] = others  # type: ignore[assignment]
+    loop.sockets.extend([own, others])  # type: ignore[list-item]
     sources = FloodSourceTable.create(None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7)
     columns = (counter_ids.DATAGRAMS_FROM_BANNED_SOURCES, counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE)
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):

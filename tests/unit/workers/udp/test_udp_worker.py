@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import select
 import socket
 import time
@@ -46,7 +45,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
-from proxy.limits.counters import EVENT_LOOP_ITERATIONS, IPC_MESSAGES_LOST_TO_FULL_INBOX, RECEIVED_DATAGRAMS
+from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.gateway_table import IS_DOWN_FIELD
@@ -75,7 +74,6 @@ from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.descriptors import EPOLLEXCLUSIVE
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 from workers.testing.fake_worker import FakeWorker
@@ -84,13 +82,6 @@ from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
 from workers.udp.media import MediaRelayListUpdater
-from workers.udp.neighbours import (
-    MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
-    MAX_DATAGRAM_BATCH_TO_START_HELPING,
-    OPTIONS_AND_REGISTER_COUNTER_IDS,
-    SocketWorkStealer,
-    should_read_next_workers_sockets,
-)
 from workers.udp.process import (
     MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
     UdpWorker,
@@ -386,94 +377,12 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for():
     assert not lifecycle.expects_acks_or_retransmissions()
 
 
-# -- When a worker reads its neighbour's sockets --------------------------------------------------
-
-
-def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
-    assert should_read_next_workers_sockets(False, 0, 0, 0)
-    assert should_read_next_workers_sockets(
-        False, 100, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING
-    )
-    assert not should_read_next_workers_sockets(
-        False, 100, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1, 100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1
-    )
-    assert should_read_next_workers_sockets(
-        True, 100, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING
-    )
-    assert not should_read_next_workers_sockets(
-        True, 100, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1, 100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1
-    )
-    assert should_read_next_workers_sockets(True, 100, 100, 50)
-    assert not should_read_next_workers_sockets(True, 100, 100, 49), "the other datagrams belong to calls"
-
-
-class FakeCounters(dict[int, int]):
-    """Counters as a dictionary."""
-
-    def get(self, counter: int, _: Any = 0) -> int:  # type: ignore[override]
-        return super().get(counter, 0)
-
-
 @pytest.fixture
 def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
     ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
     yield ends
     for end in ends:
         end.close()
-
-
-def wakes_only_one(poller: select.epoll, fd: int) -> bool:
-    """Return True if `fd` is registered with EPOLLEXCLUSIVE."""
-    fdinfo = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
-    (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", fdinfo)
-    return bool(int(events, 16) & EPOLLEXCLUSIVE)
-
-
-def test_neighbour_socket_is_polled_only_while_watched(pair):
-    own_socket, neighbour = pair
-    counters = FakeCounters()
-    own = SimpleNamespace(anycast_router="siblings")
-    loop_stub: Any = SimpleNamespace(
-        counters=counters,
-        other_worker_sockets_by_fd={},
-        readable_other_worker_sockets=[],
-        flood_guard="guard",
-        sockets=[own],
-    )
-    quiet, borrowed = (SimpleNamespace(fd=sock.fileno(), flood_guard=None) for sock in (neighbour, own_socket))
-    with select.epoll() as poller:
-        neighbours = SocketWorkStealer([quiet, borrowed], loop_stub, poller)
-        neighbour.send(b"one")
-        assert poller.poll(0) == []
-        neighbours.update_watched_sockets(is_serving=True)
-        assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert loop_stub.other_worker_sockets_by_fd == {quiet.fd: quiet, borrowed.fd: borrowed}
-        assert wakes_only_one(poller, borrowed.fd)
-        assert (borrowed.flood_guard, borrowed.anycast_router) == ("guard", "siblings")
-
-        counters |= {EVENT_LOOP_ITERATIONS: 10, RECEIVED_DATAGRAMS: 1_000}
-        neighbours.update_watched_sockets(is_serving=True)
-        assert poller.poll(0) == []
-        assert loop_stub.other_worker_sockets_by_fd == {}
-
-        neighbours.update_watched_sockets(is_serving=True)  # nothing came since
-        assert loop_stub.other_worker_sockets_by_fd
-        # Phones register one by one, then all at once; then they make calls.
-        steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
-        for iterations, stateless, is_helping in steps:
-            counts = dict.fromkeys(OPTIONS_AND_REGISTER_COUNTER_IDS, stateless) | {
-                EVENT_LOOP_ITERATIONS: iterations,
-                RECEIVED_DATAGRAMS: 50,
-            }
-            for each, more in counts.items():
-                counters[each] = counters.get(each) + more
-            neighbours.update_watched_sockets(is_serving=True)
-            assert bool(loop_stub.other_worker_sockets_by_fd) == is_helping
-        neighbours.update_watched_sockets(is_serving=True)
-        loop_stub.readable_other_worker_sockets = [borrowed]
-        (neighbours.update_watched_sockets(is_serving=False), neighbours.update_watched_sockets(is_serving=False))
-        assert (loop_stub.other_worker_sockets_by_fd, loop_stub.readable_other_worker_sockets) == ({}, [])
-        assert poller.poll(0) == []
 
 
 # -- Recovering stored requests after a worker or node failure -------------------------------------
@@ -707,7 +616,6 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
         assert [socket.anycast_router.broadcast_message_to_peers for socket in sockets] == [
             worker.send_to_anycast_peers
         ] * 2
-        assert wakes_only_one(harness.worker.poller, sockets[1].fd)
         assert worker.nat_ping_scheduler.cluster is context.tables.cluster_state is not None
         by_tcp = address_with_transport(V4, TCP)
         context.listeners[1] = Address.parse(b"192.0.2.1", 5060)

@@ -50,7 +50,7 @@ from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S
-from workers.udp.process import UdpWorker, run
+from workers.udp.process import run
 from workers.udp.shutdown import wrap_policy_to_reject_new_requests
 from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
 
@@ -102,8 +102,8 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
 
 @pytest.mark.parametrize("is_commanded", [True, False])
 def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_commanded):
-    """On LEAVE it first processes its inbox. It also handles DNS events and helps neighbours."""
-    worker, context, received, serves, beats = harness.worker, harness.context, [], [], []
+    """On LEAVE it first processes its inbox. It also handles DNS events."""
+    worker, context, received, beats = harness.worker, harness.context, [], []
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     requests = [build_register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
 
@@ -121,7 +121,6 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
     worker.resolver.process_ready_socket = lambda *arguments: received.append(arguments)
-    worker.next_worker_socket_watcher.update_watched_sockets = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     worker.loop.poller.epoll = worker.poller
@@ -130,7 +129,6 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     eventfds = dict.fromkeys((context.stop_fd, context.supervisor_liveness_fd), select.EPOLLIN)
     assert watched == eventfds | {context.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert received == [(server, True, False), (server, False, True)]
-    assert (serves[0], serves[-1]) == (True, not is_commanded)
     assert beats or not is_commanded, "each poll for commands updates the heartbeat"
     results = context.tables.location.count, harness.count(counter_ids.DNS_QUERIES)
     assert results == ((200, 2) if is_commanded else (0, 0))
@@ -460,18 +458,6 @@ def test_draining_worker_keeps_only_the_removed_listener(context, left):
         request = build_register("back", phone.port, domain="example.com")
         harness.worker.loop.ipc_inbox.push(1 - left, phone.sockaddr, 0, request)
         assert [response.status for response in harness.send()] == [200]
-
-
-def test_worker_answers_datagram_on_neighbours_socket(harness):
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as neighbour:
-        neighbour.bind(("127.0.0.1", 0))
-        harness.context.other_worker_sockets_by_fd, own = ([[neighbour.fileno()]], harness.phone.getsockname()[1])
-        worker = harness.worker = UdpWorker(harness.context)
-        harness.command(WorkerCommand.SERVE)
-        worker.next_worker_socket_watcher.update_watched_sockets(is_serving=True)
-        harness.phone.sendto(build_register("u", own, domain="example.com"), neighbour.getsockname())
-        worker.loop.wait_for_events(), worker.loop.run_iteration()
-    assert parse(harness.phone.recv(4_096)).status == 200
 
 
 def test_draining_call_is_passed_to_predecessor(context):
