@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.billing.duplicate_cdrs import end_ms_of_rank, rank_duplicate_cdr, select_best_cdrs
 from proxy.dialog.billing.last_seen import observe_lost_call, store_last_seen
+from proxy.dialog.billing.outage import Outage
+from proxy.dialog.billing.pending_cdrs import find_earliest_cdr_end_ms
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.optional_fields import PENDING_BYE_FIELD
 from proxy.dialog.legs.pending_byes import list_pending_byes, mark_bye_as_completed
@@ -114,8 +116,8 @@ class Nodes:
     """Produces the records of one call on several nodes."""
 
     def __init__(self, directory):
-        self._table = DialogTable.create(str(directory / "dialogs.table"), 10)
-        self._table.reseed_dialog_id_generator(WALL_MS // 1_000)
+        self.table = DialogTable.create(str(directory / "dialogs.table"), 10)
+        self.table.reseed_dialog_id_generator(WALL_MS // 1_000)
         self._profiles = DialogProfiles(DialogProfileTable.create(None, 10, 10), (), ())
         self._slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         call = self._start_node(1).create(invite(), b"s:1", flags=layout.FLAG_OPTIONS_PING_CALLEE)
@@ -124,7 +126,7 @@ class Nodes:
 
     def _start_node(self, number):
         rules = DialogTrackingSettings(node_id=number, replicated=True)
-        store = DialogStore(self._table, self._profiles, rules, HybridClock(), self._slots.counters(0))
+        store = DialogStore(self.table, self._profiles, rules, HybridClock(), self._slots.counters(0))
         store.set_time(WALL_MS)
         return DialogTracker(store)
 
@@ -244,3 +246,11 @@ def test_answer_with_a_margin_and_an_observed_end_supersedes_a_timeout():
     timeout = {"answer": 1.0, "end": 31.0, "inferred": ["end"], "reason": "Ping Timeout"}
     retransmitted = {"answer": 4.0, "end": 60.0, "inferred": ["answer"], "answer_margin": 4.0}
     assert rank_duplicate_cdr(retransmitted) > rank_duplicate_cdr(timeout)
+
+
+@pytest.mark.parametrize("delay_s", [2, 32])
+def test_period_stays_open_while_a_bye_may_be_waiting_for_its_response(nodes, delay_s):
+    call = nodes.view(nodes.play(1, History(()))[-1])
+    call.flags &= ~layout.FLAG_OPTIONS_PING_CALLEE
+    bye_ms, outage = WALL_MS + 600_000, Outage(nodes.table)
+    assert find_earliest_cdr_end_ms(call.key, call.encoded_record, outage, bye_ms + delay_s * 1_000) <= bye_ms
