@@ -191,6 +191,11 @@ class DialogStore:
             return True
         return 0 < sole_since_ms <= since_ms and not self.is_split_brain()
 
+    def has_served_alone_since(self, sharing_tag: bytes, since_ms: int) -> bool:
+        """Return True if the traffic of a sharing tag has come to this node without a gap since a Unix time."""
+        verdict, sole_since_ms = read_verdict(self.cluster, sharing_tag)
+        return verdict is Verdict.SOLE and sole_since_ms <= since_ms
+
     def is_isolated(self, sharing_tag: bytes = b"") -> bool:
         """Return True if no message may be reaching this node, so that a timeout says nothing about the other side."""
         return read_verdict(self.cluster, sharing_tag).verdict is Verdict.ISOLATED

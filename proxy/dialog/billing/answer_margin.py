@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.fields import copy_with_optional_field
-from proxy.dialog.encoding.header import read_created_ms, read_creator_node
+from proxy.dialog.encoding.header import has_flag, read_created_ms, read_creator_node
 from proxy.dialog.encoding.optional_fields import ANSWER_MARGIN_FIELD
 from proxy.dialog.encoding.record import read_dialog_string
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
@@ -24,11 +24,20 @@ def with_answer_margin(draft: bytearray, store: DialogStore) -> bytearray:
     """
     record = bytes(draft)
     answered_ms = get_u64(record, layout.ANSWERED_MS_OFFSET)
-    if not answered_ms or read_creator_node(record) == store.rules.node_id:
+    if not answered_ms or has_flag(record, layout.FLAG_ANSWER_INFERRED_FROM_BYE):
         return draft
-    sharing_tag = read_dialog_string(record, layout.SHARING_TAG_INDEX)
-    if store.may_trust_silence(sharing_tag, answered_ms - _RETRANSMISSION_GAP_MS):
+    if not _may_be_retransmission(record, answered_ms, store):
         return draft
     earliest_ms = max(read_created_ms(record), DialogReplicationTimestamps(store.table).complete_until_ms())
     margin_ms = min(max(answered_ms - earliest_ms, 1), MAX_ANSWER_MARGIN_MS)
     return bytearray(copy_with_optional_field(record, ANSWER_MARGIN_FIELD, b"%d" % margin_ms))
+
+
+def _may_be_retransmission(record: bytes, answered_ms: int, store: DialogStore) -> bool:
+    sharing_tag = read_dialog_string(record, layout.SHARING_TAG_INDEX)
+    since_ms = answered_ms - _RETRANSMISSION_GAP_MS
+    if read_creator_node(record) != store.rules.node_id:
+        return not store.may_trust_silence(sharing_tag, since_ms)
+    # In a split brain, the traffic of a virtual IP may have gone to the peer for a while.
+    has_virtual_ip = bool(sharing_tag) and not store.rules.is_anycast_cluster
+    return has_virtual_ip and not store.has_served_alone_since(sharing_tag, max(since_ms, read_created_ms(record)))

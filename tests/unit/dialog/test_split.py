@@ -29,6 +29,7 @@ from proxy.shm.shared_cluster_state import (
     SharedClusterState,
 )
 from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
+from proxy.shm.verdicts import PublishedVerdict, Verdict, read_verdict, write_verdict
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import KEY, WALL_MS, Node
@@ -117,11 +118,15 @@ class Pair:
         self.did = call.did
         self.wait(2)
 
-    def answer(self, node: TaggedNode, tag: bytes = b"b") -> None:
+    def answer(self, node: TaggedNode, tag: bytes = b"b", serving_since_ms: int = 0) -> None:
+        """Deliver the 2xx and the ACK to a node, to which the traffic has come since that time."""
+        verdict = read_verdict(node.page, b"vip")
+        write_verdict(node.page, "vip", PublishedVerdict(Verdict.SOLE, serving_since_ms))
         call = node.tracker.get_dialog(KEY)
         if call is not None:
             call.on_answer(response(200, tag), b"s:2", b"192.0.2.2:5060")
         node.in_dialog(self.did, tag).on_ack(True)
+        write_verdict(node.page, "vip", verdict)
 
     def hang_up(self, node: TaggedNode, by_caller: bool = True, tag: bytes = b"b") -> None:
         node.in_dialog(self.did, tag, by_caller).on_bye_response(2, 200)
@@ -166,6 +171,26 @@ def test_call_is_billed_once_whichever_node_sees_each_message(pair, is_known, an
     may_be_retransmission = is_known and answering  # the 2xx has reached the node that did not route the call
     assert pair.cdrs[0].get("inferred") == (["answer"] if may_be_retransmission else None)
     assert ("answer_margin" in pair.cdrs[0]) == bool(may_be_retransmission)
+
+
+@pytest.mark.parametrize("answering", [0, 1], ids=["routed here", "routed by the peer"])
+@pytest.mark.parametrize(
+    ("is_split", "served_s", "margin_s"),
+    [(True, 3, 12.0), (True, 9, None), (False, 3, None)],
+    ids=["just taken over", "a retransmission would have come earlier", "the peer is in sync"],
+)
+def test_answer_just_after_a_takeover_has_a_margin(pair, answering, is_split, served_s, margin_s):
+    pair.ring()
+    if is_split:
+        pair.split()
+    pair.wait(10)
+    node = pair.nodes[answering]
+    pair.answer(node, serving_since_ms=node.store.wall_ms - served_s * 1_000)
+    pair.wait(5)
+    pair.hang_up(node)
+    pair.heal(1, 12)
+    assert pair.billed() == [(200, 5.0)]
+    assert (pair.cdrs[0].get("inferred"), pair.cdrs[0].get("answer_margin")) == (margin_s and ["answer"], margin_s)
 
 
 def test_failure_that_both_nodes_see_gets_one_cdr(pair):
