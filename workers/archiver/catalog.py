@@ -6,6 +6,7 @@ and any node can pass it on. Catalogs travel as JSON, whose unknown fields are i
 
 from __future__ import annotations
 
+import secrets
 from enum import StrEnum
 from typing import Annotated, Final
 
@@ -46,13 +47,14 @@ class GapCause(StrEnum):
 
     UNLISTED_FILES = "unlisted_files"  # the node wrote CDRs before it kept a list of its files
     REMOVED_FILE = "removed_file"  # a CDR file was moved or deleted before it was read
+    LOST_CALLS = "lost_calls"  # the dialog table has lost records, and no peer ran at that time
     LOST_DISK = "lost_disk"
     LOST_SEGMENT = "lost_segment"
     REMOVED_NODE = "removed_node"
 
 
 class SourceGap(Record):
-    """A time for which a node could not read its own CDR files."""
+    """A time for which a node knows that its own CDRs may be incomplete."""
 
     cause: str
     first_ms: Number
@@ -65,7 +67,9 @@ class Source(Record):
 
     node: Number
     started_ms: Number
-    reported_ms: Number = 0  # the version of this record, which only the source itself changes
+    version: Number = 0  # only the source changes this record; it is a time, so that it also rises after a restore
+    reported_ms: Number = 0
+    running_since_ms: Number = 0  # when its archiver last started
     complete_until_ms: Number = 0  # each of its CDRs that ends earlier is in a segment, or in one of `gaps`
     disk_errno: Annotated[int, Field(ge=0, le=4_095)] = 0  # why it cannot read or write copies at present
     gaps: Annotated[list[SourceGap], Field(max_length=MAX_GAPS_PER_SOURCE)] = []
@@ -96,6 +100,17 @@ class Catalog(Record):
         """The source that this catalog belongs to."""
         return self.sources[self.source_id]
 
+    def begin_source(self, node: int, now_ms: int) -> None:
+        """Make this catalog that of a new source, which is the node's latest even if a clock was wrong."""
+        starts_ms = [each.started_ms + 1 for each in self.sources.values() if each.node == node]
+        self.source_id = secrets.token_hex(8)
+        self.sources[self.source_id] = Source(node=node, started_ms=max([now_ms, *starts_ms]), running_since_ms=now_ms)
+
+    def is_source_replaced(self) -> bool:
+        """Return True if this node has run with a newer disk, and has returned with an earlier one."""
+        own = self.own_source
+        return any(each.node == own.node and each.started_ms > own.started_ms for each in self.sources.values())
+
     def merge(self, peer: Catalog) -> None:
         """Add a peer's knowledge. It is merged as a whole, so each source's claim comes with its segments."""
         known = self.sources.get(peer.source_id)
@@ -105,7 +120,7 @@ class Catalog(Record):
             self.extend_segment(name, segment)
         for source_id, source in peer.sources.items():
             known = self.sources.get(source_id)
-            if source_id != self.source_id and (known is None or known.reported_ms < source.reported_ms):
+            if source_id != self.source_id and (known is None or known.version < source.version):
                 self.sources[source_id] = source
         self.forgotten_gaps |= peer.forgotten_gaps
 

@@ -14,6 +14,10 @@ _LAST_PRINTABLE_S: Final = 253_000_000_000
 _TEXT_BY_CAUSE: Final[dict[str, str]] = {
     GapCause.UNLISTED_FILES: "node {node} may have had CDRs before {last}, when its oldest copied file begins",
     GapCause.REMOVED_FILE: "a CDR file of node {node} was removed before it was copied, between {first} and {last}",
+    GapCause.LOST_CALLS: (
+        "node {node} has lost its dialog table while no peer ran, as in a power cut, "
+        "so calls that were in progress or had just ended between {first} and {last} may have no CDR"
+    ),
     GapCause.LOST_DISK: "node {node} has lost its disk, and may have had more CDRs between {first} and {last}",
     GapCause.LOST_SEGMENT: "some CDRs of node {node} between {first} and {last} were lost before they were copied",
     GapCause.REMOVED_NODE: "node {node} has left the cluster, and may have had more CDRs after {first}",
@@ -85,7 +89,8 @@ def find_gaps(catalog: Catalog, peers: Collection[int], now_ms: int) -> list[Gap
     for name in sorted(catalog.lost_segments & catalog.segments.keys()):
         segment, node = catalog.segments[name], int(name.partition("-")[0])
         gaps.append(Gap(name, node, GapCause.LOST_SEGMENT, segment.first_ms, segment.last_ms))
-    return [gap for gap in gaps if gap.key not in catalog.forgotten_gaps]
+    # A disk that has returned can vouch for a time after its replacement.
+    return [gap for gap in gaps if gap.first_ms <= gap.last_ms and gap.key not in catalog.forgotten_gaps]
 
 
 def _has_left(catalog: Catalog, source: Source, peers: Collection[int], now_ms: int) -> bool:

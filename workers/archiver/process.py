@@ -16,10 +16,14 @@ import orjson
 
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.billing.pending_cdrs import find_earliest_cdr_end_ms
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.limits import counters
 from proxy.shm.batch_scan import iter_batches
+from proxy.shm.table_integrity import table_intact_since_ms
+from workers.archiver.completeness import find_latest_sources
 from workers.archiver.exchange import SegmentExchange
 from workers.archiver.intake import DAY_MS, CdrIntake
+from workers.archiver.lost_calls import note_start, settle_table_loss
 from workers.archiver.report import CopyReporter
 from workers.archiver.store import CopyStore
 from workers.runtime import archiver_link
@@ -28,6 +32,7 @@ from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage, send_internal_message
 from workers.runtime.periodic_loop import run_periodic_loop
+from workers.settings.replicated_data import CLUSTER_CONTENTS_DIALOGS
 from workers.system.clocks import wall_ms
 
 _POLL_INTERVAL_MS: Final = 250
@@ -36,6 +41,7 @@ _MIN_CATALOG_INTERVAL_S: Final = 0.2
 _SAVE_INTERVAL_S: Final = 30.0
 _MIN_SAVE_INTERVAL_S: Final = 2.0
 _FILE_CHECK_INTERVAL_S: Final = 10.0
+_VERIFICATION_INTERVAL_S: Final = 3_600.0  # one segment each time
 _MIN_SCAN_INTERVAL_S: Final = 2.0
 _SCAN_CPU_SHARE: Final = 0.005  # a large dialog table is scanned less often
 _DIALOGS_PER_SCAN_BATCH: Final = 200
@@ -66,12 +72,21 @@ class Archiver:
         self._written_until_ms = 0  # at the last scan of the dialogs, the file had every CDR that ends earlier
         self._catalog_sent_at = self._saved_at = self._next_file_check_at = self._next_scan_at = float("-inf")
         self._is_saved = False
+        self._next_verification_at = now + _VERIFICATION_INTERVAL_S
+        self._verified_segment = ""
+        assert context.tables.dialogs is not None
+        self._dialogs = context.tables.dialogs
+        note_start(self._store.state, table_intact_since_ms(self._dialogs), now_ms)
 
     def tick(self, now: float, now_ms: int) -> int:
         """Do the work that is due, and return the ms until the next call."""
         if now >= self._next_file_check_at:
             self._next_file_check_at = now + _FILE_CHECK_INTERVAL_S
             self._check_files(now)
+        if now >= self._next_verification_at:
+            self._next_verification_at = now + _VERIFICATION_INTERVAL_S
+            names = sorted(self._store.catalog.stored_bytes, key=lambda name: (name <= self._verified_segment, name))
+            self._verify_segment(names[0] if names else "", now)
         message_count = self._receive_messages(now)
         if now >= self._next_scan_at:
             self._scan_dialogs(now, now_ms)
@@ -80,7 +95,7 @@ class Archiver:
         interval_s = _MIN_CATALOG_INTERVAL_S if self._store.has_changed else _CATALOG_INTERVAL_S
         is_catalog_due = now >= self._catalog_sent_at + interval_s
         if message_count or is_catalog_due:
-            self._store.state.peers = tuple(sorted(self._list_peers() - self._nodes_without_cdrs))
+            self._review_own_source(now_ms)
             wanted = self._apply_limits(now, now_ms)
             self._exchange.fetch(wanted, now)
             self._exchange.update_lost_segments(wanted, self._store.state.peers, now)
@@ -100,7 +115,24 @@ class Archiver:
             if not self._exchange.is_awaiting_live_peer(now):
                 break
             poll.poll(_POLL_INTERVAL_MS)
+        batches = iter_batches(self._dialogs.scan, _DIALOGS_PER_SCAN_BATCH)
+        self._store.state.has_stopped_idle = all(is_dialog_tombstone(each) for batch in batches for _, each in batch)
         self._save(now)
+
+    def _review_own_source(self, now_ms: int) -> None:
+        """Draw the conclusions about this node's own CDRs that need the peers' catalogs."""
+        state, config = self._store.state, self._context.config
+        state.peers = tuple(sorted(self._list_peers() - self._nodes_without_cdrs))
+        if state.table_loss is not None:
+            dialog_peers = {
+                node
+                for each in config.cluster.clusters
+                if CLUSTER_CONTENTS_DIALOGS in config.replicated_data_kinds(each)
+                for node in (state.peers if config.cluster.from_database else each.peers)
+            }
+            settle_table_loss(state, dialog_peers, now_ms)
+        if state.table_loss is None and state.catalog.is_source_replaced():
+            state.catalog.begin_source(config.node.id, now_ms)
 
     @contextmanager
     def _reporting_disk_errors(self, now: float) -> Iterator[None]:
@@ -116,6 +148,12 @@ class Archiver:
                 self._context.heartbeat()
         self._read_signature = None
 
+    def _verify_segment(self, name: str, now: float) -> None:
+        self._verified_segment = name
+        with self._reporting_disk_errors(now):
+            for _ in self._store.verify(name) if name in self._store.catalog.stored_bytes else ():
+                self._context.heartbeat()
+
     def _send(self, node: int, message: bytes) -> None:
         data = node.to_bytes(2, "little") + message
         send_internal_message(self._context, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.CDR_COPY, data)
@@ -129,7 +167,7 @@ class Archiver:
                 return count
             node, message = int.from_bytes(datagram[:2], "little"), datagram[2:]
             if node == archiver_link.THIS_NODE:
-                self._on_command(message)
+                self._on_command(message, now)
             elif message == archiver_link.NO_CDRS_MESSAGE:
                 self._nodes_without_cdrs.add(node)
             else:
@@ -137,7 +175,7 @@ class Archiver:
                 self._on_peer_message(node, message, now)
         return _MESSAGES_PER_TICK
 
-    def _on_command(self, command: bytes) -> None:
+    def _on_command(self, command: bytes, now: float) -> None:
         if command == archiver_link.READ_COMMAND:
             self._catalog_sent_at = float("-inf")
             return
@@ -145,6 +183,8 @@ class Archiver:
             key = command.removeprefix(archiver_link.FORGET_GAP_COMMAND).decode(errors="replace")
             self._store.catalog.forgotten_gaps.add(key)
             self._store.has_changed = True
+        elif command.startswith(archiver_link.VERIFY_COMMAND):
+            self._verify_segment(command.removeprefix(archiver_link.VERIFY_COMMAND).decode(errors="replace"), now)
         self._saved_at = float("-inf")
 
     def _on_peer_message(self, node: int, message: bytes, now: float) -> None:
@@ -156,8 +196,7 @@ class Archiver:
 
     def _scan_dialogs(self, now: float, now_ms: int) -> None:
         """Find the time up to which the CDR file has all CDRs. A dialog is removed only after its CDR is written."""
-        table, started_at = self._context.tables.dialogs, time.thread_time()
-        assert table is not None
+        table, started_at = self._dialogs, time.thread_time()
         outage, until_ms = Outage(table), now_ms - _UNRECORDED_END_MS
         for records in iter_batches(table.scan, _DIALOGS_PER_SCAN_BATCH) if table.count else ():
             for key, record in records:
@@ -175,12 +214,16 @@ class Archiver:
                 if self._intake.copy_batch(now_ms, self._find_expiry_ms(now_ms), segment_bytes):
                     return True
                 self._read_signature = signature
-            self._store.catalog.own_source.complete_until_ms = self._written_until_ms
+            if self._store.state.table_loss is None:
+                self._store.catalog.own_source.complete_until_ms = self._written_until_ms
             self._reporter.on_own_cdrs_copied(now)
         return False
 
     def _find_expiry_ms(self, now_ms: int) -> int:
-        return now_ms - self._context.config.dialog.cdr_copy_days * DAY_MS
+        """Return when CDRs expire. A peer's clock must agree, so that one wrong date deletes nothing."""
+        sources = find_latest_sources(self._store.catalog)
+        peer_times_ms = [sources[node].reported_ms + DAY_MS for node in self._store.state.peers if node in sources]
+        return min(now_ms, max(peer_times_ms, default=now_ms)) - self._context.config.dialog.cdr_copy_days * DAY_MS
 
     def _apply_limits(self, now: float, now_ms: int) -> list[str]:
         """Delete the segments that are too old or do not fit. Return the others, newest first."""
@@ -194,7 +237,8 @@ class Archiver:
 
     def _send_catalog(self, now: float, now_ms: int) -> None:
         source = self._store.catalog.own_source
-        source.reported_ms = max(now_ms, source.reported_ms + 1)
+        source.version = max(now_ms, source.version + 1)
+        source.reported_ms = now_ms
         self._catalog_sent_at, self._store.has_changed = now, False
         self._exchange.send_catalog()
         with self._reporting_disk_errors(now):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-import secrets
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -19,7 +18,7 @@ from typing import Final
 from pydantic import ValidationError
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields, parse_cdr_line
-from workers.archiver.catalog import SEGMENT_NAME_PATTERN, Catalog, Record, Segment, Source
+from workers.archiver.catalog import SEGMENT_NAME_PATTERN, Catalog, Record, Segment
 from workers.runtime.cdr_journal import CdrFilePosition
 from workers.system.durable_files import create_staging_file, install_durably, sync_to_disk
 
@@ -32,12 +31,22 @@ _READ_BYTES: Final = 16_384
 _RESERVED_DISK_BYTES: Final = 1 << 30
 
 
+class TableLoss(Record):
+    """A restart at which the dialog table had lost records."""
+
+    last_running_ms: int  # the last time before that at which this node is known to have run
+    restarted_ms: int
+
+
 class StoreState(Record):
     """The content of the state file."""
 
     catalog: Catalog
     position: CdrFilePosition | None = None  # how far this node's CDR files have been read
     peers: tuple[int, ...] = ()  # the other nodes that write CDRs
+    table_intact_since_ms: int = 0  # that of the dialog table, which changes when it loses records
+    has_stopped_idle: bool = False  # no call was waiting for its CDR
+    table_loss: TableLoss | None = None  # until it is known whether a peer has the calls
 
 
 def read_state(directory: Path) -> StoreState | None:
@@ -83,8 +92,7 @@ class CopyStore:
         self.has_changed = True  # since the catalog was last sent
         source = self.catalog.sources.get(self.catalog.source_id)
         if source is None or source.node != node:  # the disk may be a clone of another node's
-            self.catalog.source_id = secrets.token_hex(8)
-            self.catalog.sources[self.catalog.source_id] = Source(node=node, started_ms=now_ms)
+            self.catalog.begin_source(node, now_ms)
 
     def compare_with_files(self) -> Iterator[None]:
         """Correct the catalog where a file is missing, unknown or of another size. Yield during long work."""
@@ -95,12 +103,16 @@ class CopyStore:
             del stored[name]
         for name in names:
             if (self.directory / name).stat().st_size != stored.get(name):
-                intact_bytes = 0
-                for intact_bytes, cdrs in iter_members(self.directory / name):
-                    self.catalog.extend_segment(name, summarize_member(cdrs, intact_bytes))
-                    yield
-                os.truncate(self.directory / name, intact_bytes)
-                stored[name] = intact_bytes
+                yield from self.verify(name)
+
+    def verify(self, name: str) -> Iterator[None]:
+        """Read a segment file, and cut it off at any damage, so that the rest is fetched again. Yield meanwhile."""
+        intact_bytes = 0
+        for intact_bytes, cdrs in iter_members(self.directory / name):
+            self.catalog.extend_segment(name, summarize_member(cdrs, intact_bytes))
+            yield
+        os.truncate(self.directory / name, intact_bytes)
+        self.catalog.stored_bytes[name] = intact_bytes
 
     def append(self, name: str, data: bytes) -> None:
         """Add bytes to a segment file, and wait until they are on the disk."""

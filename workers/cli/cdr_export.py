@@ -24,7 +24,7 @@ from workers.archiver.completeness import (
 from workers.archiver.store import STATE_FILE, StoreState, iter_members, read_state
 from workers.cli.cdr_merge import CdrMerger
 from workers.cluster_admin.switchover import wait_for
-from workers.runtime.archiver_link import FORGET_GAP_COMMAND, SAVE_COMMAND, THIS_NODE, send_to_archiver
+from workers.runtime.archiver_link import FORGET_GAP_COMMAND, SAVE_COMMAND, THIS_NODE, VERIFY_COMMAND, send_to_archiver
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
@@ -48,7 +48,7 @@ class _Copies:
         """Return the current state, or the last one that the server has saved."""
         with suppress(OSError):
             saved_at = self._read_save_time()
-            send_to_archiver(self.runtime_dir, THIS_NODE, SAVE_COMMAND)
+            self.send_command(SAVE_COMMAND)
             wait_for(lambda: self._read_save_time() != saved_at, _SAVE_TIMEOUT_S)
         try:
             state = read_state(self.directory)
@@ -57,6 +57,13 @@ class _Copies:
         if state is None:
             raise SipherdError(f"{self.directory} has no catalog: start the server, which creates it.")
         return state
+
+    def send_command(self, command: bytes) -> None:
+        """Send the archiver a command. Raise OSError if it is not running, or is busy."""
+        try:
+            send_to_archiver(self.runtime_dir, THIS_NODE, command)
+        except PermissionError:
+            raise SipherdError("Run this command as root or as the server's user.") from None
 
     def _read_save_time(self) -> int:
         path = self.directory / STATE_FILE
@@ -82,7 +89,9 @@ class _Copies:
                 report(Obstacle(f"{path} cannot be read: {error.strerror}"))
             else:
                 if read_bytes < stored_bytes == segment.size:
-                    report(Obstacle(f"{path} is damaged: move it away, and the server fetches it from a peer"))
+                    report(Obstacle(f"{path} is damaged: the server fetches it from a peer, so try again"))
+                    with suppress(OSError):
+                        self.send_command(VERIFY_COMMAND + name.encode())
 
 
 def _list_own_files(config: Config, period: Period) -> list[str]:
@@ -156,9 +165,7 @@ def forget_gaps(config: Config) -> None:
         try:
             with suppress(BlockingIOError):
                 for gap in pending:
-                    send_to_archiver(copies.runtime_dir, THIS_NODE, FORGET_GAP_COMMAND + gap.key.encode())
-        except PermissionError:
-            raise SipherdError("Run this command as root or as the server's user.") from None
+                    copies.send_command(FORGET_GAP_COMMAND + gap.key.encode())
         except OSError:
             raise SipherdError("The server is not running.") from None
         state = copies.read_state()

@@ -14,6 +14,7 @@ THIS_NODE: Final = 0  # as a sender: the command line or the timekeeper
 READ_COMMAND: Final = b"read"  # the CDR file has grown
 SAVE_COMMAND: Final = b"save"  # write the state file now
 FORGET_GAP_COMMAND: Final = b"forget "  # followed by the gap's key
+VERIFY_COMMAND: Final = b"verify "  # followed by the name of a segment
 NO_CDRS_MESSAGE: Final = b""  # the response of a node that has no CDR file
 CDR_STATUS_ADVICE: Final = "run `sipherd cdr status`"  # in each warning about the copies
 _SOCKET_FILE: Final = "archiver.sock"

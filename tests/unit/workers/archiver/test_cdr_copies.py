@@ -15,7 +15,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from proxy.errors import SipherdError
 from proxy.limits import counters
+from proxy.shm.table_integrity import mark_records_lost, set_intact_since_timestamp_if_unset
 from tests.support.sizes import sized
 from tests.support.workers.child_fixtures import close_table_files
 from workers.archiver.catalog import MAX_SEGMENTS
@@ -415,16 +417,102 @@ def test_nearly_full_disk_gets_no_copies_until_there_is_room(cluster, monkeypatc
     assert cdr_export.read_status(first.config)["problems"] == []
 
 
-def test_damaged_copy_fails_the_export_and_is_fetched_again(cluster):
+@pytest.mark.parametrize("is_exported", [True, False], ids=["found by an export", "found by the hourly check"])
+def test_damaged_copy_is_fetched_again(cluster, is_exported):
     first, second = cluster.create()
     written = first.write(10)
     cluster.run()
     (path,) = second.copies.glob("*.copy")
     path.write_bytes(path.read_bytes()[:30] + b"??" + path.read_bytes()[32:])
-    assert f"{path} is damaged" in second.export()[1]
-    path.unlink()
+    if is_exported:
+        assert f"{path} is damaged" in second.export()[1]
+    else:
+        cluster.now_ms += 3_600_000
     cluster.run(15)
     assert second.export() == (written, "")
+
+
+@pytest.mark.parametrize(
+    ("first_fault", "second_fault", "has_gap"),
+    [
+        ("power cut", "power cut", True),
+        ("power cut", "crash", True),
+        ("power cut", "", False),
+        ("crash", "crash", False),
+        ("reboot", "reboot", False),
+    ],
+)
+def test_lost_dialog_table_is_a_gap_unless_a_peer_ran(cluster, lines, first_fault, second_fault, has_gap):
+    first, second = cluster.create()
+    written = first.write()
+    cluster.run(40)
+    before_ms = cluster.now_ms - 35_000
+    faults = {node: fault for node, fault in ((first, first_fault), (second, second_fault)) if fault}
+    for node, fault in faults.items():
+        if fault == "reboot":  # with `runtime_dir` in memory, and without calls
+            node.archiver.stop()
+        node.kill()
+    cluster.run(20)
+    for node, fault in faults.items():
+        if fault != "crash":
+            mark_records_lost(node.context.tables.dialogs)
+            set_intact_since_timestamp_if_unset(node.context.tables.dialogs, cluster.now_ms / 1_000)
+        node.start()
+    cluster.run(10)
+    assert bool(second.export()[1]) == has_gap
+    cluster.run(30)
+    assert ("has lost its dialog table" in second.export()[1]) == has_gap
+    assert any("gap in the CDR copies" in line for line in lines) == has_gap
+    assert second.export(to_ms=before_ms) == (written, "")
+    cdr_export.forget_gaps(second.config)
+    cluster.capsys.readouterr()
+    assert second.export() == (written, "")
+
+
+def test_earlier_disk_that_returns_leaves_a_gap_that_can_be_accepted(cluster):
+    first, second = cluster.create()
+    written = first.write()
+    cluster.run()
+    first.kill()
+    original = first.disk.rename(first.directory / "original")
+    for is_original in (False, True):
+        if is_original:
+            first.lose_disk()
+            original.rename(first.disk)
+        cluster.run()
+        first.start()
+        written |= first.write()
+        cluster.run()
+        assert "has lost its disk" in second.export()[1]
+        cdr_export.forget_gaps(second.config)
+        cluster.run()
+        cluster.capsys.readouterr()
+        assert first.export() == second.export() == (written, "")
+
+
+def test_date_in_the_future_deletes_no_copy(cluster):
+    first, second = cluster.create()
+    written = first.write()
+    cluster.run()
+    for tick in range(20):
+        for node, ahead_ms in ((first, 0), (second, 365 * DAY_MS)):
+            node.archiver.tick(cluster.now_ms / 1_000 + tick, cluster.now_ms + ahead_ms)
+    cluster.run(40)
+    assert first.export() == second.export() == (written, "")
+    second.kill()
+    cluster.run(30)
+    assert "node 2 is down" in first.export()[1]
+
+
+def test_user_who_may_not_reach_the_server_is_told_so(cluster, monkeypatch):
+    def deny(*_):
+        raise PermissionError
+
+    first, _ = cluster.create()
+    cluster.run()
+    monkeypatch.setattr(cdr_export, "send_to_archiver", deny)
+    with pytest.raises(SipherdError, match="as the server's user"):
+        first.export()
 
 
 @pytest.mark.parametrize("seed", range(sized(3, full=40)))
