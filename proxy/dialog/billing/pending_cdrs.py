@@ -7,8 +7,8 @@ from typing import Final
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL, FLAG_RECORDER_LEG
 from proxy.dialog.encoding.record import is_record_well_formed
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.legs.reachability import read_unreachable_since
-from proxy.dialog.replication.replica_merge import is_dialog_tombstone
 from proxy.dialog.timers.deadlines import CALLEE_PING_FLAGS, CALLER_PING_FLAGS
 from proxy.dialog.view import DialogView
 
