@@ -26,7 +26,7 @@ class AudioStream(asyncio.DatagramProtocol):
         self.longest_gap_s = 0.0
         self._is_echo = is_echo
         self._ssrc = secrets.token_bytes(4)
-        self._destination: tuple[str, int] | None = None
+        self.destination: tuple[str, int] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the socket."""
@@ -50,7 +50,7 @@ class AudioStream(asyncio.DatagramProtocol):
         """Send to the address in the other party's SDP, if it has one."""
         host, port = re.search(r"c=IN IP4 ([\d.]+)", sdp), re.search(r"m=audio (\d+)", sdp)
         if host and port:
-            self._destination = host[1], int(port[1])
+            self.destination = host[1], int(port[1])
 
     async def play(self) -> None:
         """Send packets until the socket is closed."""
@@ -59,5 +59,5 @@ class AudioStream(asyncio.DatagramProtocol):
             await asyncio.sleep(_PACKET_INTERVAL_S)
 
     def _send(self, header: bytes, payload: bytes) -> None:
-        if self._destination:
-            self.transport.sendto(header + self._ssrc + payload, self._destination)
+        if self.destination:
+            self.transport.sendto(header + self._ssrc + payload, self.destination)

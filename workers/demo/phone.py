@@ -6,7 +6,7 @@ import asyncio
 import email
 import re
 import secrets
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
@@ -21,6 +21,7 @@ class SipMessage:
     """A received request or response. The `status` of a request is 0."""
 
     def __init__(self, data: bytes) -> None:
+        self.data = data
         start_line, _, rest = data.decode(errors="replace").partition("\r\n")
         head, _, self.body = rest.partition("\r\n\r\n")
         self._headers = email.message_from_string(head)
@@ -51,6 +52,7 @@ class Phone(asyncio.DatagramProtocol):
 
     def __init__(self, user: str, server: tuple[str, int]) -> None:
         self.user = user
+        self.domain = "{}:{}".format(*server)
         self.calls: dict[str, AudioStream] = {}  # by Call-ID
         self._server = server
         self._tag = secrets.token_hex(4)
@@ -75,19 +77,26 @@ class Phone(asyncio.DatagramProtocol):
         """The host and port of the SIP socket."""
         return "{}:{}".format(*self.transport.get_extra_info("sockname"))
 
+    async def open_socket(self, host: str) -> asyncio.DatagramTransport:
+        """Bind the SIP socket to any port of `host`, and return it."""
+        return (await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, (host, 0)))[0]
+
     async def register(self) -> bool:
         """Register for an hour; return True on success."""
         leg = self._create_leg(self.user)
-        leg.target = "sip:{}:{}".format(*self._server)
+        leg.target = f"sip:{self.domain}"
         return await self._request(leg, "REGISTER") is not None
 
     async def ping(self, timeout_s: float) -> bool:
         """Send one OPTIONS to the server; return True if it responds with 200 in time."""
-        return await self._request(self._create_leg(""), "OPTIONS", transmissions=1, interval_s=timeout_s) is not None
+        leg = self._create_leg("")
+        leg.cseq += 1
+        response = await self._transact(self._build_request(leg, "OPTIONS"), transmissions=1, interval_s=timeout_s)
+        return response is not None and response.status == 200
 
-    async def call(self, user: str) -> PhoneDialog | None:
+    async def call(self, user: str, domain: str = "") -> PhoneDialog | None:
         """Call a user or a number and send audio; return None unless the call is answered."""
-        leg, audio = self._create_leg(user), await self._open_audio(is_echo=False)
+        leg, audio = self._create_leg(user, domain), await self._open_audio(is_echo=False)
         if (answer := await self._request(leg, "INVITE", audio.sdp)) is None:
             audio.transport.close()
             return None
@@ -103,10 +112,10 @@ class Phone(asyncio.DatagramProtocol):
         """End a call; return True if it was still established and the BYE got a 200."""
         return self._end_call(leg.call_id) and await self._request(leg, "BYE") is not None
 
-    def _create_leg(self, user: str) -> PhoneDialog:
-        domain = "{}:{}".format(*self._server)
+    def _create_leg(self, user: str, domain: str = "") -> PhoneDialog:
+        domain = domain or self.domain
         target = f"sip:{user}@{domain}" if user else f"sip:{domain}"
-        return PhoneDialog(f"<sip:{self.user}@{domain}>;tag={self._tag}", f"<{target}>", target)
+        return PhoneDialog(f"<sip:{self.user}@{self.domain}>;tag={self._tag}", f"<{target}>", target)
 
     async def _open_audio(self, is_echo: bool) -> AudioStream:
         audio, host = AudioStream(is_echo), self.transport.get_extra_info("sockname")[0]
@@ -123,23 +132,25 @@ class Phone(asyncio.DatagramProtocol):
         self._tasks.add(task := asyncio.create_task(coroutine))
         task.add_done_callback(self._tasks.discard)
 
-    async def _request(
-        self,
-        leg: PhoneDialog,
-        method: str,
-        sdp: str = "",
-        transmissions: int = _MAX_TRANSMISSIONS,
-        interval_s: float = _T1_S,
-    ) -> SipMessage | None:
+    async def _request(self, leg: PhoneDialog, method: str, sdp: str = "") -> SipMessage | None:
         """Send a request and return its 200, or None after any other result."""
         leg.cseq += 1
-        key, data = (leg.call_id, f"{leg.cseq} {method}"), self._build_request(leg, method, sdp)
-        result = self._pending[key] = asyncio.get_running_loop().create_future()
+        response = await self._transact(self._build_request(leg, method, sdp))
+        return response if response is not None and response.status == 200 else None
+
+    async def _transact(
+        self, data: bytes, transmissions: int = _MAX_TRANSMISSIONS, interval_s: float = _T1_S
+    ) -> SipMessage | None:
+        """Send a request until its final response, and return that; None after the last transmission."""
+        request = SipMessage(data)
+        key = request["Call-ID"], request["CSeq"]
+        result: asyncio.Future[SipMessage] = asyncio.get_running_loop().create_future()
+        self._pending[key] = result
         for _ in range(transmissions):
             self.transport.sendto(data, self._server)
             await asyncio.wait([result], timeout=interval_s)
             if result.done():
-                return result.result() if result.result().status == 200 else None
+                return result.result()
         del self._pending[key]
         return None
 
@@ -166,7 +177,7 @@ class Phone(asyncio.DatagramProtocol):
         sdp = audio.sdp if audio and request.method == "INVITE" else ""
         self.transport.sendto(self._encode(lines, sdp), self._server)
 
-    def _build_request(self, leg: PhoneDialog, method: str, sdp: str = "") -> bytes:
+    def _build_request(self, leg: PhoneDialog, method: str, sdp: str = "", headers: Iterable[str] = ()) -> bytes:
         lines = [
             f"{method} {leg.target} SIP/2.0",
             f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{secrets.token_hex(8)}",
@@ -176,6 +187,7 @@ class Phone(asyncio.DatagramProtocol):
             f"To: {leg.remote}",
             f"Call-ID: {leg.call_id}",
             f"CSeq: {leg.cseq} {method}",
+            *headers,
         ]
         return self._encode(lines, sdp)
 

@@ -54,7 +54,7 @@ async def _run_in(directory: Path, keep_running: bool) -> int:
     carrier, callee, *callers = phones = [Phone(user, (sip.host, sip.port)) for user in users]
     with ExitStack() as stack:
         for host, phone in enumerate(phones, 10):
-            stack.enter_context(closing(await _open_socket(phone, f"{network}.{host}")))
+            stack.enter_context(closing(await phone.open_socket(f"{network}.{host}")))
         generate_key_pair(directory / "cluster.key")
         setup = PairSetup(directory, network, sip, carrier.address, secrets.token_hex(32), rtpengine)
         nodes = [stack.enter_context(closing(DemoNode(number, setup))) for number in (1, 2)]
@@ -66,10 +66,6 @@ async def _run_in(directory: Path, keep_running: bool) -> int:
             with suppress(asyncio.CancelledError):  # Ctrl-C
                 await demo.serve_softphones()
     return 0 if results.is_success else 1
-
-
-async def _open_socket(phone: Phone, host: str) -> asyncio.DatagramTransport:
-    return (await asyncio.get_running_loop().create_datagram_endpoint(lambda: phone, (host, 0)))[0]
 
 
 async def _wait_until(condition: Callable[[], object], timeout_s: float = _STEP_TIMEOUT_S) -> bool:
