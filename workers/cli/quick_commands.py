@@ -30,9 +30,9 @@ def run(config: Path) -> NoReturn:
         _check_toml_syntax(config.absolute())
         raise_priority()  # also during imports, because phones are waiting
     gc.disable()  # everything allocated before the first fork is permanent
-    from workers.cli import start
+    from workers.cli.start import run as run_server
 
-    os._exit(start.run(config))  # skip interpreter teardown, so that the exit is immediate
+    os._exit(run_server(config))  # skip interpreter teardown, so that the exit is immediate
 
 
 def _check_toml_syntax(file: Path) -> None:
