@@ -120,7 +120,9 @@ class Catalog(Record):
             self.extend_segment(name, segment)
         for source_id, source in peer.sources.items():
             known = self.sources.get(source_id)
-            if source_id != self.source_id and (known is None or known.version < source.version):
+            if source_id == self.source_id:  # a crash may have lost a version from a time when the clock was ahead
+                self.own_source.version = max(self.own_source.version, source.version)
+            elif known is None or known.version < source.version:
                 self.sources[source_id] = source
         self.forgotten_gaps |= peer.forgotten_gaps
 

@@ -494,9 +494,11 @@ def test_date_in_the_future_deletes_no_copy(cluster):
     first, second = cluster.create()
     written = first.write()
     cluster.run()
-    for tick in range(20):
-        for node, ahead_ms in ((first, 0), (second, 365 * DAY_MS)):
-            node.archiver.tick(cluster.now_ms / 1_000 + tick, cluster.now_ms + ahead_ms)
+    for _ in range(20):
+        cluster.now_ms += 1_000
+        for node, ahead_ms in ((second, 365 * DAY_MS), (first, 0)):
+            node.archiver.tick(cluster.now_ms / 1_000, cluster.now_ms + ahead_ms)
+    second.start()  # it has not saved its last versions
     cluster.run(40)
     assert first.export() == second.export() == (written, "")
     second.kill()
