@@ -1,10 +1,11 @@
 """Reloads or upgrades a server during calls that must be recorded, just before and long before each event of a call.
 
-    python -m loadtests.reliability.recorded_reloads [--how reload|upgrade|nothing] [--first FOLDER]
+    python -m loadtests.reliability.recorded_reloads [--how reload|upgrade|nothing] [--first FOLDER] [--max-gap 5]
 
 There is one call for each event, each recorder (UDP and TCP) and each time. An early event comes while the old workers
 still have the call's transactions, and a late one after those have ended. The workers are then replaced once more.
 With --first, the server starts from the older version compiled in FOLDER. `--how nothing` is the control.
+With --max-gap 0, most calls are checked only every ten seconds, as are calls that need not be recorded.
 
 Exit status: 1 if a call is ended or has a gap, or if its recording session is not watched by exactly one worker.
 """
@@ -34,7 +35,7 @@ from loadtests.reliability.ledger.audio import AudioStreams
 from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from proxy.features.recording.recorder_check import CHECK_INTERVAL_MS
+from proxy.features.recording.check_schedule import CHECK_INTERVAL_MS, select_interval_ms
 from workers.control.reload import reload_server
 
 _POLICY: Final = """
@@ -48,7 +49,7 @@ async def register(request):
 async def call(request):
     event, transport, when, _ = request.uri.user.split("_")
     request.anchor_media(relay_set={"early": 1, "late": 2}[when] if event == "move" else 0)
-    if request.record_to(transport, required=True, max_gap=5):
+    if request.record_to(transport, required=True, max_gap=MAX_GAP):
         request.relay(request.lookup())
 
 @sipherd.on_in_dialog("REFER")
@@ -143,7 +144,7 @@ class _Call:
         if summary["seconds_unrecorded"] > self._trial.max_unrecorded_s + move_s:
             yield f"{summary['seconds_unrecorded']} s unrecorded"
         times = [sessions[0].started_at, *self._recorder.ping_times[sessions[0].call_id], sessions[0].ended_at]
-        if (longest_s := max(later - earlier for earlier, later in pairwise(times))) > 3 * _PING_INTERVAL_S:
+        if (longest_s := max(later - earlier for earlier, later in pairwise(times))) > self._trial.max_ping_distance_s:
             yield f"no worker has pinged the recorder for {longest_s:.1f} s"
         # Each new job and each new subscription adds a ping. Two jobs would double them.
         if any(later - earlier < 5 * _PING_INTERVAL_S for earlier, later in zip(times, times[10:], strict=False)):
@@ -155,12 +156,13 @@ class _Trial:
 
     def __init__(self, args: argparse.Namespace, directory: Path, cleanup: ExitStack) -> None:
         self._how, self._version = args.how, 1
+        self.max_ping_distance_s = select_interval_ms(args.max_gap * 1_000) / 1_000 + 2 * _PING_INTERVAL_S
         # The streams process of release 1.3 may pass a ping's response to the wrong worker. That costs two intervals.
         self.max_unrecorded_s = _MAX_UNRECORDED_S + (2 * _PING_INTERVAL_S if args.first else 0)
         relays = [cleanup.enter_context(Rtpengine(directory, host)) for host in (HOST, SECOND_RELAY_HOST)]
         transports = {"udp": SharedUdpTransport(host="127.0.0.2"), "tcp": SharedStreamTransport("127.0.0.3")}
         self.recorders = {name: _Recorder(cleanup.enter_context(closing(each))) for name, each in transports.items()}
-        (directory / "policy.py").write_text(_POLICY)
+        (directory / "policy.py").write_text(_POLICY.replace("MAX_GAP", str(args.max_gap)))
         first, second = (relay.address for relay in relays)
         settings = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncdr_file = "cdr"\n'
         settings += f'[media]\nrtpengine = ["{first}", "1 == {first}", "2 == {first}", "3 == {second}"]\n'
@@ -236,7 +238,7 @@ def _run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport,
 
 
 if __name__ == "__main__":
-    parser = build_option_parser(__doc__)
+    parser = build_option_parser(__doc__, max_gap=(5, "for record_to()"))
     parser.add_argument("--how", choices=("reload", "upgrade", "nothing"), default="upgrade")
     parser.add_argument("--first", type=Path, help="compiled source tree of the older version")
     sys.exit(run_load_test_and_print_report(_run, parser.parse_args()))

@@ -69,6 +69,7 @@ class RecordingState(SerializableDialogData):
     needs_evidence: int = 0  # 0 in a record of release 1.2, whose phase `RECORDING` is taken as recorded
     confirmed_ms: int = 0  # the time of the last evidence
     unconfirmed_ms: int = 0  # of finished phases; it counts as unrecorded unless the recorder still responds
+    check_interval_ms: int = 0  # from `confirmed_ms` to the next check, if a sentinel is checked meanwhile; else 0
 
     def phase_start_ms(self, call: DialogView) -> int:
         """Return the time from which the current phase is in no account yet; 0 before the answer."""
@@ -107,12 +108,13 @@ def put_recording(call: DialogView, state: RecordingState) -> bool:
 def summarize_recording(call: DialogView, until_ms: int, awaited_ms: int = 0) -> dict[str, Any]:
     """Return the accounts of a call's recording up to a time, as the CDR has them.
 
-    Time without evidence counts as unrecorded, unless it is at most `awaited_ms` and may still be confirmed.
+    Time without evidence counts as unrecorded, unless it is at most `awaited_ms` and may still be confirmed. A call
+    that is checked rarely gets that much longer.
     """
     state = load_recording(call) or RecordingState()
     state.enter_phase(RecordingPhase.IDLE, call, until_ms)
     unrecorded_ms = state.unrecorded_ms
-    if state.unconfirmed_ms > awaited_ms:
+    if state.unconfirmed_ms > (awaited_ms and awaited_ms + state.check_interval_ms):
         unrecorded_ms += state.unconfirmed_ms
     if state.recorders and not state.needs_evidence:
         unrecorded_ms += _read_ms_without_relay(call)

@@ -29,6 +29,7 @@ from proxy.features.media.quality import (
 )
 from proxy.features.media.relays import MediaRelayClient, NgCallback, NgResponse, ignore_response
 from proxy.features.media.session import RELEASED_SESSION, Link, MediaSession, decode_media_session
+from proxy.features.media.session_end import SessionEndObserver
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO
 from proxy.sip.message import Message
 
@@ -168,7 +169,12 @@ class MediaAnchor:
         if session.has_unused_legs() or dialog.has_flag(FLAG_RECORDED):  # a recorder's subscriptions are legs too
             on_deleted = partial(self._delete_unused_legs, relay_name, session_id, on_deleted)
         caller = session.tag_at_relay(dialog_caller_tag(dialog))
-        self.relay_client.delete_session(relay_name, session_id, on_deleted, caller)
+        if dialog.has_flag(FLAG_RECORDED) and not dialog.is_live and SessionEndObserver in self.worker.features:
+            client = self.relay_client
+            delete = partial(type(client).delete_session, client, relay_name, session_id, on_deleted, caller)
+            self.worker.features[SessionEndObserver].on_session_ending(dialog, delete)
+        else:
+            self.relay_client.delete_session(relay_name, session_id, on_deleted, caller)
 
     def _delete_unused_legs(
         self, relay_name: str, session_id: bytes, on_deleted: NgCallback, ng_response: NgResponse | None

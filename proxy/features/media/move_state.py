@@ -94,6 +94,14 @@ def has_moved(call: DialogView) -> bool:
     return "moves" in decode_quality_stats(call.media_stats)
 
 
+def find_last_time_on_former_relay(call: DialogView) -> int:
+    """Return when the relay that a call is leaving, or has last left, last had its session; 0 if it has never moved."""
+    if (move := load_move(call)) is not None:
+        return move.since_ms
+    moves = decode_quality_stats(call.media_stats).get("moves")
+    return round((moves[-1]["time"] - moves[-1]["seconds"]) * 1_000) if moves else 0
+
+
 def has_unfinished_remedy(call: DialogView) -> bool:
     """Return True if a party of a call may be in the temporary state of a remedy (`media_moves/remedies.py`)."""
     return call.get_optional_field(UNFINISHED_REMEDY_FIELD) != b""

@@ -2,17 +2,23 @@
 
 Time counts as recorded only if both the relay and the recorder have confirmed it afterwards: the relay by its packet
 counts, and the recorder by a response in the recording session. Everything else is a gap, from the last evidence on.
+
+A follower (check_schedule.py) has evidence of its own only rarely. If its recording stops, it is presumed to have
+worked for as long as its sentinel's did. That is taken back if the fault turns out to be the follower's alone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.feature_state.recording import RecordingPhase, RecordingState, load_recording
+from proxy.features.media.move_state import find_last_time_on_former_relay
 from proxy.features.recording.audio_check import Verdict
+from proxy.features.recording.check_schedule import CheckSchedule
 from proxy.features.recording.recorded_call import update_recording
 from proxy.features.uac.leg import Legs
 from proxy.limits.counters import MS_UNRECORDED, RECORDING_PAUSES
@@ -38,8 +44,11 @@ class _Evidence:
 class Accounts:
     """One worker's evidence about the recording of the call under `key`, which it books in the call's record."""
 
-    def __init__(self, legs: Legs, key: bytes) -> None:
+    def __init__(self, legs: Legs, key: bytes, schedule: CheckSchedule) -> None:
         self._legs, self._worker, self._key = legs, legs.worker, key
+        self._schedule = schedule
+        self._confirmed_ms = 0  # by both, at the last `_confirm`
+        self._presumed_ms = 0  # booked as recorded, but not confirmed in this call's own session
         self._relay, self._recorder = _Evidence(), _Evidence()
         self._checked_at_ms = 0  # when the relay was last asked for counts that it then gave
         self._stopped_at_ms = 0  # the end of the time in `RecordingState.unconfirmed_ms`
@@ -60,24 +69,60 @@ class Accounts:
             if state.phase == phase:
                 return
             was_recording = state.phase == RecordingPhase.RECORDING
+            sent_until_ms = max(self._relay.until_ms, self._presume(call, state, at_ms))
             state.enter_phase(phase, call, at_ms)
             if was_recording:
                 self._stopped_at_ms = at_ms
-                if not self._relay.since_ms or at_ms - self._relay.until_ms > _RELAY_EVIDENCE_TTL_MS:
+                if not self._relay.since_ms or at_ms - sent_until_ms > _RELAY_EVIDENCE_TTL_MS:
                     _write_off(state)
                 elif self._recorder.since_ms and self._recorder.until_ms >= at_ms:
-                    state.unconfirmed_ms = 0
+                    state.unconfirmed_ms = self._presumed_ms = 0
 
         return self._book(assign)
 
-    def interrupt(self) -> None:
-        """Start a gap at the last evidence, because the audio is not known to have reached a recorder."""
+    def _presume(self, call: Dialog, state: RecordingState, at_most_ms: int) -> int:
+        """Book a follower as recorded up to its sentinel's last evidence. Return that time; 0 if nothing is booked.
+
+        A worker that has taken the call over never saw the sentinel, and uses the former relay's last response.
+        """
+        if state.phase != RecordingPhase.RECORDING or not state.check_interval_ms:
+            return 0
+        known_ms = (
+            self._schedule.sentinel_confirmed_ms if self._relay.until_ms else find_last_time_on_former_relay(call)
+        )
+        until_ms = min(known_ms, state.confirmed_ms + state.check_interval_ms, at_most_ms)
+        if until_ms <= state.phase_since_ms:
+            return 0
+        self._presumed_ms = until_ms - state.phase_since_ms
+        state.phase_since_ms = until_ms
+        return until_ms
+
+    def _doubt_presumption(self) -> None:
+        """Have the presumed time booked as a gap, unless the sentinel has lost its session too."""
+        if self._presumed_ms:
+            self._schedule.on_session_lost(partial(self._take_back, self._presumed_ms))
+            self._presumed_ms = 0
+
+    def _take_back(self, presumed_ms: int) -> None:
+        def assign(_: Dialog, state: RecordingState) -> None:
+            state.unrecorded_ms += presumed_ms
+
+        self._book(assign)
+        if self.lost_since_ms:
+            self.lost_since_ms -= presumed_ms
+
+    def interrupt(self, at_most_ms: int = 0) -> None:
+        """Start a gap at the last evidence, because the audio is not known to have reached a recorder.
+
+        `at_most_ms` is the time after which the call's own packet counts contradict its sentinel.
+        """
 
         def assign(call: Dialog, state: RecordingState) -> None:
+            self._presume(call, state, at_most_ms or call.ended_ms or self._worker.wall_ms)
             if state.phase in (RecordingPhase.RECORDING, RecordingPhase.UNRECORDED):
                 start_ms = state.phase_start_ms(call) if state.phase == RecordingPhase.RECORDING else 0
                 self.lost_since_ms = self.lost_since_ms or start_ms or self._worker.wall_ms
-                if 0 < start_ms < (expired_at_ms := self._worker.wall_ms - EVIDENCE_TTL_MS):
+                if 0 < start_ms < (expired_at_ms := self._worker.wall_ms - EVIDENCE_TTL_MS - state.check_interval_ms):
                     self.lost_since_ms = expired_at_ms  # the time before is unknown, and must not end the call
             if state.phase == RecordingPhase.RECORDING:
                 state.enter_phase(RecordingPhase.UNRECORDED, call, call.ended_ms or self._worker.wall_ms)
@@ -95,6 +140,8 @@ class Accounts:
 
         def assign(call: Dialog, state: RecordingState) -> None:
             open_ms = self._worker.wall_ms - state.phase_start_ms(call) - _RELAY_EVIDENCE_TTL_MS
+            if phase == RecordingPhase.RECORDING:
+                open_ms -= state.check_interval_ms
             if state.phase == phase:
                 state.counted_unrecorded_ms = max(state.counted_unrecorded_ms, state.unrecorded_ms + open_ms)
 
@@ -108,8 +155,17 @@ class Accounts:
         self._relay = _Evidence(now_ms, now_ms)
         self.enter(RecordingPhase.RECORDING)
 
-    def on_verdict(self, verdict: Verdict, asked_at_ms: int) -> None:
-        """Book the result of a check of the relay's packet counts."""
+    @property
+    def has_old_counts(self) -> bool:
+        """True if this worker's last reading of the relay's counts is too old to cover an end of the audio."""
+        return self._worker.wall_ms - self._checked_at_ms > _RELAY_EVIDENCE_TTL_MS
+
+    def on_verdict(self, verdict: Verdict, asked_at_ms: int, sent_share: float | None = None) -> None:
+        """Book the result of a check of the relay's packet counts.
+
+        After a fault, `sent_share` is the part of the time since the previous check in which the relay still sent.
+        It is None if the counts cannot show that.
+        """
         if verdict is Verdict.SENT:
             self._relay.extend(self._checked_at_ms or asked_at_ms, asked_at_ms)
             self._confirm()
@@ -118,7 +174,13 @@ class Accounts:
             self._count_open_time(RecordingPhase.RECORDING)
         elif verdict is not Verdict.UNDECIDED:
             self._relay.since_ms = 0
-            self.interrupt()
+            if sent_share is not None and self._checked_at_ms:
+                self.interrupt(self._checked_at_ms + round(sent_share * (asked_at_ms - self._checked_at_ms)))
+                self._presumed_ms = 0
+            else:
+                self.interrupt()
+            if verdict is Verdict.SESSION_LOST:
+                self._doubt_presumption()
         if verdict is not Verdict.UNKNOWN:
             self._checked_at_ms = asked_at_ms
         elif self._recorder.since_ms:
@@ -129,12 +191,18 @@ class Accounts:
     def on_response(self, at_ms: int) -> None:
         """Note that the recorder still had the recording session at this time."""
         self._recorder.extend(at_ms, at_ms)
+        self._presumed_ms = 0
         self._confirm()
 
     def on_silence(self) -> None:
-        """Note that the recorder's response is overdue, or that it has failed."""
+        """Note that the recorder's response is overdue."""
         self._recorder.since_ms = 0
         self.interrupt()
+
+    def on_recorder_lost(self) -> None:
+        """Note that the recorder will not confirm the session any more."""
+        self.on_silence()
+        self._doubt_presumption()
 
     # -- the record -------------------------------------------------------------------------------
 
@@ -142,6 +210,9 @@ class Accounts:
         """Book as recorded the time that both the relay and the recorder have confirmed."""
         relay, recorder = self._relay, self._recorder
         until_ms = min(relay.until_ms, recorder.until_ms) if relay.since_ms and recorder.since_ms else 0
+        if self._schedule.is_follower and until_ms == self._confirmed_ms:
+            return  # the other half of the check is still missing
+        self._confirmed_ms = until_ms
 
         def assign(call: Dialog, state: RecordingState) -> None:
             if recorder.since_ms and recorder.until_ms >= self._stopped_at_ms:
@@ -152,9 +223,12 @@ class Accounts:
                 state.enter_phase(RecordingPhase.RECORDING, call, max(relay.since_ms, recorder.since_ms))
             if state.phase == RecordingPhase.RECORDING and until_ms > state.phase_since_ms:
                 state.phase_since_ms = state.confirmed_ms = until_ms
+                state.check_interval_ms = self._schedule.interval_ms
                 self.lost_since_ms = 0
 
         self._book(assign)
+        if until_ms:
+            self._schedule.on_confirmed(until_ms)
 
     def _book(self, change: Callable[[Dialog, RecordingState], None]) -> bool:
         """Store a change of the accounts, and add it to the statistics. Return False if the write has failed."""
@@ -173,8 +247,12 @@ class Accounts:
             state.counted_unrecorded_ms = max(state.counted_unrecorded_ms, state.unrecorded_ms)
             after = state
 
+        seen, table = self._schedule.seen_records, self._legs.tracker.store.table
+        was_seen = self._schedule.is_follower and seen[:1] == [table.read(self._key)]
         if not update_recording(call, assign):
             return False
+        if was_seen and after.phase == before.phase:
+            seen[0] = table.read(self._key)  # new evidence needs no step
         self._worker.counters.add(RECORDING_PAUSES, after.pause_count - before.pause_count)
         self._worker.counters.add(MS_UNRECORDED, max(after.counted_unrecorded_ms - before.counted_unrecorded_ms, 0))
         return True

@@ -16,6 +16,7 @@ _MIN_AUDIBLE_PACKETS: Final = 5
 # The relay need not copy DTMF events and comfort noise, and does not count them separately. Their packets are at most
 # this large, with header extensions and an SRTP tag. Those of G.729 are as small, so their copies cannot be demanded.
 _MAX_NON_SPEECH_PACKET_BYTES: Final = 64
+_MIN_SENT_SHARE: Final = 0.85  # of the usual; packets in transit and a short sample of the usual explain that much
 
 
 class Verdict(Enum):
@@ -24,8 +25,9 @@ class Verdict(Enum):
     SENT = 1  # it has sent the speech of each party, if there was any
     UNDECIDED = 2  # a later check tells
     UNKNOWN = 3  # it has not responded
-    NOT_SENT = 4  # it has lost the session, or an audible stream is not among those that the recorder takes
+    NOT_SENT = 4  # an audible stream is not among those that the recorder takes, or has stopped between the checks
     BROKEN = 5  # a subscription does not work
+    SESSION_LOST = 6  # it has lost the session, and so the counts
 
 
 class StreamCounts(NamedTuple):
@@ -66,9 +68,16 @@ class AudioCheck:
         """Check the subscriptions with these tags. If another worker has made them, their totals are judged first."""
         self.tags = tags
         self._previous: Sequence[StreamCounts] | None = None if is_new else [StreamCounts() for _ in tags]
+        self._usual_yields: dict[int, tuple[float, float]] = {}  # by stream, from the last check that found no fault
+        self.sent_share = 0.0  # after `NOT_SENT`: the part of the audio since the previous check that was still sent
 
     def judge(
-        self, responses: Sequence[NgResponse | None], senders: Sequence[bool], unsent_streams: bytes, is_moving: bool
+        self,
+        responses: Sequence[NgResponse | None],
+        senders: Sequence[bool],
+        unsent_streams: bytes,
+        is_moving: bool,
+        is_rare: bool = False,
     ) -> Verdict:
         """Return the verdict on the time since the previous responses.
 
@@ -77,11 +86,13 @@ class AudioCheck:
             senders: For each party, whether the SDPs let it send.
             unsent_streams: The indexes of the streams that the recorder does not take.
             is_moving: The parties are being moved, so a quiet one may be talking to another session.
+            is_rare: The previous responses are so old that it matters whether a stream has stopped halfway.
         """
+        self.sent_share = 0.0
         if None in responses:
             return Verdict.UNKNOWN
         if any(map(is_unknown_session, filter(None, responses))):
-            return Verdict.NOT_SENT
+            return Verdict.SESSION_LOST
         counts = [each for each in map(read_counts, responses, self.tags) if each is not None]
         if len(counts) < len(self.tags):
             return Verdict.BROKEN
@@ -100,7 +111,32 @@ class AudioCheck:
         missing = [index for index in audible if not _has_sent(counts[index], previous[index])]
         if missing:
             return Verdict.NOT_SENT if all(index in unsent_streams for index in missing) else Verdict.BROKEN
+        yields = {index: _measure_yield(counts[index], previous[index]) for index in audible}
+        if is_rare and (share := self._find_sent_share(yields)) < _MIN_SENT_SHARE:
+            self.sent_share = share
+            return Verdict.NOT_SENT
+        self._usual_yields |= yields
         return Verdict.UNDECIDED if is_moving and len(audible) < sum(senders) else Verdict.SENT
+
+    def _find_sent_share(self, yields: dict[int, tuple[float, float]]) -> float:
+        """Return the lowest yield of a stream, relative to its usual one.
+
+        DTMF events lower the yield per packet, and a higher bit rate that per byte. Only a stop lowers both.
+        """
+        shares = [
+            max(now / usual for now, usual in zip(current, self._usual_yields[index], strict=True))
+            for index, current in yields.items()
+            if all(current) and all(self._usual_yields.get(index, (0,)))
+        ]
+        return min(shares, default=1.0)
+
+
+def _measure_yield(counts: StreamCounts, previous: StreamCounts) -> tuple[float, float]:
+    """Return the sent packets per received packet and per received byte; zeros if the counts do not show them."""
+    packets, size = counts.received - previous.received, counts.received_bytes - previous.received_bytes
+    if counts.sent is None or previous.sent is None or size <= packets * _MAX_NON_SPEECH_PACKET_BYTES:
+        return 0.0, 0.0
+    return (counts.sent - previous.sent) / packets, (counts.sent - previous.sent) / size
 
 
 def _has_sent(counts: StreamCounts, previous: StreamCounts) -> bool:

@@ -262,7 +262,8 @@ def _name_state(recorded: RecordedCall, now_ms: int) -> str:
         return "pausing" if state.source_tags else "paused"
     if state.phase != RecordingPhase.RECORDING:
         return "unrecorded"
-    is_confirmed = state.confirmed_ms == state.phase_since_ms and now_ms - state.confirmed_ms <= EVIDENCE_TTL_MS
+    expires_at_ms = state.confirmed_ms + state.check_interval_ms + EVIDENCE_TTL_MS
+    is_confirmed = state.confirmed_ms == state.phase_since_ms and now_ms <= expires_at_ms
     return "recording" if is_confirmed else "unconfirmed"
 
 

@@ -20,8 +20,9 @@ from proxy.dialog.view import DialogView, Party
 from proxy.features.b2bua.refer import derive_dialog_key_for_new_call
 from proxy.features.recording import sdp
 from proxy.features.recording.accounts import Accounts
+from proxy.features.recording.check_schedule import CHECK_TOLERANCE_MS
 from proxy.features.recording.recorded_call import digest, update_recording
-from proxy.features.recording.recorder_check import CHECK_TOLERANCE_MS, RecorderCheck
+from proxy.features.recording.recorder_check import RecorderCheck
 from proxy.features.recording.recorder_set import RecorderSet
 from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.leg import Leg, Legs
@@ -90,7 +91,7 @@ class Recorder:
         self._accounts = accounts
         self._set = RecorderSet(legs.worker)
         self._invited_key = b""  # of this worker's INVITE, while it has no result
-        self._check: RecorderCheck | None = None  # of the latest session, unless that has been given up
+        self.check: RecorderCheck | None = None  # of the latest session, unless that has been given up
 
     def _find_leg(self, key: bytes) -> tuple[Leg, Dialog] | None:
         recorder = _find_recorder(self._legs.tracker, key)
@@ -110,17 +111,25 @@ class Recorder:
             return self._set.select_host(state)
         return sdp.find_address(session.recorder_sdp) or self._set.find_host(session.name)
 
+    def identify(self, state: RecordingState) -> tuple[bytes, ...]:
+        """Return what tells the current recorder from others, also from those behind the same proxy."""
+        party = _find_recorder(self._legs.tracker, state.leg_key)
+        if party is None:
+            return (state.leg_key,)
+        hostport = party.contact.rpartition(b"@")[2].partition(b";")[0]
+        return state.gateway_set, RecorderSession.load(party.dialog).name, party.address, hostport
+
     def _get_check(self, leg: Leg, state: RecordingState, name: bytes) -> RecorderCheck:
-        if self._check is None or self._check.leg.reference != leg.reference:
+        if self.check is None or self.check.leg.reference != leg.reference:
             self._close_check()
             probe = None if self._set.allows_reinvite_checks(state) else partial(self._set.probe, name, self._key)
-            self._check = RecorderCheck(leg, self._accounts, self._on_change, probe)
-        return self._check
+            self.check = RecorderCheck(leg, self._accounts, self._on_change, probe)
+        return self.check
 
     def _close_check(self) -> None:
-        if self._check is not None:
-            self._check.close()
-        self._check = None
+        if self.check is not None:
+            self.check.close()
+        self.check = None
 
     # -- offers -----------------------------------------------------------------------------------
 
@@ -142,7 +151,7 @@ class Recorder:
             change.attachment, change.contact_parameters = metadata, FEATURE_TAG
             check = self._get_check(leg, state, session.name)
             change.on_postponed = partial(check.on_response, self._worker.wall_ms)
-            check.on_request_sent()
+            check.on_request_sent(self._worker.wall_ms)
             leg.modify(change)
         return False
 
@@ -228,22 +237,22 @@ class Recorder:
 
     def refresh_if_due(self, state: RecordingState) -> None:
         """Have the step send a re-INVITE, if pings do not show that the recorder still has the session."""
-        if self._check is None or not self._check.needs_refresh:
+        if self.check is None or not self.check.needs_refresh:
             return
         found, session = self._find_leg(state.leg_key), self.load_session(state)
         if found is not None and session is not None:
             session.agreed_digest = b""
-            self._check.needs_refresh = not session.store(found[1])
+            self.check.needs_refresh = not session.store(found[1])
 
     @property
     def stalls_at_ms(self) -> int:
         """The time at which `give_up_if_failed` must look at an overdue ping; 0 if there is none."""
-        return 0 if self._check is None else self._check.stalls_at_ms
+        return 0 if self.check is None else self.check.stalls_at_ms
 
     def on_bye_accepted(self, leg_key: bytes) -> None:
         """Take the 2xx to the BYE at the end of a session as the recorder's last confirmation."""
-        if self._check is not None and self._check.leg.reference.dialog_key == leg_key:
-            self._check.on_response(self._worker.wall_ms)
+        if self.check is not None and self.check.leg.reference.dialog_key == leg_key:
+            self.check.on_response(self._worker.wall_ms)
 
     def give_up_if_failed(self, call: Dialog, state: RecordingState) -> bool:
         """Give the recorder up if it is gone or silent. Return True if so."""
@@ -254,8 +263,8 @@ class Recorder:
         if found is None or session is None:
             ended = self._legs.tracker.get_dialog(key)
             name = b"" if ended is None else RecorderSession.load(ended).name
-            if ended is not None and ended.end_reason == EndReason.UPSTREAM_BYE and self._check is not None:
-                self._check.on_response(ended.ended_ms)  # its own BYE shows that it had the session until then
+            if ended is not None and ended.end_reason == EndReason.UPSTREAM_BYE and self.check is not None:
+                self.check.on_response(ended.ended_ms)  # its own BYE shows that it had the session until then
                 if state.phase == RecordingPhase.RECORDING:
                     self._accounts.enter(RecordingPhase.UNRECORDED, ended.ended_ms)
             self.give_up(call, state, name, "it has hung up" if name else "the INVITE was interrupted")
@@ -306,7 +315,7 @@ class Recorder:
             stored.failure_count = state.failure_count + (not has_next or not name)
 
         self._close_check()
-        self._accounts.on_silence()
+        self._accounts.on_recorder_lost()
         if update_recording(call, assign):
             self._worker.counters.add(RECORDER_FAILURES, 1)
             recorder = name or state.gateway_set

@@ -8,11 +8,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.features.recording.accounts import Accounts
+from proxy.features.recording.check_schedule import CHECK_INTERVAL_MS, CHECK_TOLERANCE_MS
 from proxy.features.uac.change import LegState
 from proxy.features.uac.leg import Leg
 
-CHECK_INTERVAL_MS: Final = 1_000
-CHECK_TOLERANCE_MS: Final = 100  # a check may be this early
 _OVERDUE_MS: Final = CHECK_INTERVAL_MS - CHECK_TOLERANCE_MS  # a request has been retransmitted once by then
 _REFRESH_INTERVAL_MS: Final = 5 * CHECK_INTERVAL_MS - CHECK_TOLERANCE_MS
 _MAX_PENDING_PINGS: Final = 4  # so that a slow recorder's response counts for as long as the default response timeout
@@ -48,7 +47,10 @@ class RecorderCheck:
         self._accounts: Accounts | None = accounts
         self._on_change = on_change
         self._pending_pings: deque[_Ping] = deque()
-        self._waiting_since_ms = 0  # for the oldest request since the last response
+        self.waiting_since_ms = 0  # for the oldest request since the last response
+        self._responded_at_ms = 0
+        self._silent_sentinel: RecorderCheck | None = None  # whose wait for a response counts for this session too
+        self._has_sentinel_missed_ping = False
         self._response_times_ms: deque[int] = deque([0], maxlen=_RESPONSE_TIME_SAMPLES)  # of the latest pings
         self.stalls_at_ms = 0  # when its silence becomes unusual; 0 unless a ping is overdue
         self._accepts_pings = False
@@ -58,9 +60,25 @@ class RecorderCheck:
         self.needs_refresh = False  # a re-INVITE is due; the caller sends it, and resets this
 
     @property
+    def is_overdue(self) -> bool:
+        """True if a request has had no response, although it has been retransmitted."""
+        return self.silent_ms >= _OVERDUE_MS
+
+    @property
+    def has_fault(self) -> bool:
+        """True if a ping is overdue, has failed, or has left the session in doubt."""
+        return self.is_overdue or self._failed_pings > 0 or self.has_lost_session or self.needs_refresh
+
+    @property
+    def is_routine(self) -> bool:
+        """True if pings show whether the recorder has the session, and have found no fault."""
+        is_in_doubt = self.has_fault or self._has_sentinel_missed_ping
+        return self._accepts_pings and not is_in_doubt and self.leg.state is LegState.IDLE
+
+    @property
     def silent_ms(self) -> int:
         """The time for which the recorder has owed a response."""
-        return self._worker.wall_ms - self._waiting_since_ms if self._waiting_since_ms else 0
+        return self._worker.wall_ms - self.waiting_since_ms if self.waiting_since_ms else 0
 
     @property
     def has_stalled(self) -> bool:
@@ -72,6 +90,28 @@ class RecorderCheck:
         """True if the recorder's port is closed, or something else responds in its place."""
         return self._failed_pings >= _MAX_FAILED_PINGS
 
+    def share_silence_of(self, sentinel: RecorderCheck) -> None:
+        """Count the overdue ping of another session as one of this session."""
+        self._silent_sentinel = sentinel
+        self._has_sentinel_missed_ping = True
+        self._response_times_ms.append(max(sentinel._response_times_ms))
+        self.on_request_sent(sentinel.waiting_since_ms)
+
+    def follow_sentinel(self) -> None:
+        """Start the gap of a shared silence. Once the sentinel has a response, wait only for this session's pings."""
+        if (sentinel := self._silent_sentinel) is None:
+            return
+        self._report_if_overdue()
+        if sentinel._responded_at_ms > self.waiting_since_ms:
+            self._response_times_ms.append(max(sentinel._response_times_ms))
+            self._stop_waiting()
+            self.waiting_since_ms = self._pending_pings[0].sent_at_ms if self._pending_pings else 0
+
+    def _stop_waiting(self) -> None:
+        self.waiting_since_ms = self.stalls_at_ms = 0
+        self._responded_at_ms = self._worker.wall_ms
+        self._silent_sentinel = None
+
     def run(self) -> None:
         """Do one check."""
         now_ms = self._worker.wall_ms
@@ -82,9 +122,9 @@ class RecorderCheck:
         if self._accepts_pings:
             if is_overdue and not self.stalls_at_ms:
                 # The timeout starts now, because this worker may have been too busy to read the first response.
-                usual_until_ms = self._waiting_since_ms + 2 * max(self._response_times_ms)
+                usual_until_ms = self.waiting_since_ms + 2 * max(self._response_times_ms)
                 self.stalls_at_ms = max(now_ms + _SECOND_PING_TIMEOUT_MS, usual_until_ms)
-            self.on_request_sent()
+            self.on_request_sent(now_ms)
             self._ping()
         elif now_ms >= self._next_refresh_ms:
             has_ping_failed = self._next_refresh_ms > 0
@@ -130,13 +170,14 @@ class RecorderCheck:
             self._on_change()
         elif self._accepts_pings and not self._worker.transaction_layer.is_full():
             self._failed_pings += 1
-            if self._failed_pings == _MAX_FAILED_PINGS:
+            if self._failed_pings <= _MAX_FAILED_PINGS:
                 self._on_change()
 
     def _has_missed_ping(self, sent_at_ms: int) -> bool:
         """Return True if a ping before the one of this time has failed, or is overdue and has had no response."""
         is_earlier_ping_pending = bool(self._pending_pings) and self._pending_pings[0].sent_at_ms < sent_at_ms
-        return self._failed_pings > 0 or is_earlier_ping_pending or self._worker.wall_ms - sent_at_ms > self._usual_ms
+        is_late = self._worker.wall_ms - sent_at_ms > self._usual_ms
+        return self._failed_pings > 0 or is_earlier_ping_pending or is_late or self._has_sentinel_missed_ping
 
     @property
     def _usual_ms(self) -> int:
@@ -146,25 +187,28 @@ class RecorderCheck:
     def _doubt_session(self) -> None:
         """Take no evidence from a ping after a silence, because some recorders accept any OPTIONS after a restart."""
         self._report_if_overdue()
-        self._waiting_since_ms = self._failed_pings = self.stalls_at_ms = 0
+        self._stop_waiting()
+        self._failed_pings = 0
+        self._has_sentinel_missed_ping = False
         self.needs_refresh = self._probe is None
         self.has_lost_session |= self._probe is not None
         self._on_change()
 
-    def on_request_sent(self) -> None:
-        """Note that the recorder owes a response."""
-        self._waiting_since_ms = self._waiting_since_ms or self._worker.wall_ms
+    def on_request_sent(self, at_ms: int) -> None:
+        """Note that the recorder has owed a response since this time."""
+        self.waiting_since_ms = min(self.waiting_since_ms or at_ms, at_ms)
 
     def on_response(self, sent_at_ms: int) -> None:
         """Note a response that shows that the recorder has the session, to a request of this time."""
         was_overdue = self._report_if_overdue()
-        self._waiting_since_ms = self._failed_pings = self.stalls_at_ms = 0
+        self._stop_waiting()
+        self._failed_pings = 0
         if self._accounts is not None:
             self._accounts.on_response(self._worker.wall_ms if was_overdue else sent_at_ms)
 
     def _report_if_overdue(self) -> bool:
         """Start a gap if a response is overdue. What has held it up has probably dropped the audio too."""
-        is_overdue = self.silent_ms >= _OVERDUE_MS
+        is_overdue = self.is_overdue
         if is_overdue and self._accounts is not None:
             self._accounts.on_silence()
         return is_overdue

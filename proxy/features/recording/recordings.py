@@ -19,6 +19,8 @@ from proxy.dialog.states import EndReason
 from proxy.dialog.view import Party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.early_answers import EarlyAnswerObserver
+from proxy.features.media.session_end import SessionEndObserver
+from proxy.features.recording.check_schedule import SentinelGroups
 from proxy.features.recording.messages import STEP_DUE_IPC_TYPE, decode_step_request, encode_step_request
 from proxy.features.recording.recorded_call import list_conversation
 from proxy.features.recording.recorder_requests import accept_answer_in_ack, respond_to_recorder
@@ -72,9 +74,10 @@ class _RecordingJob(CallJob):
     def on_finished(self) -> None:
         """Forget the job, so that the next event starts afresh."""
         del self._recordings.jobs[self.key]
+        self.recording_step.schedule.leave()
 
 
-class Recordings(CallObserver, EarlyAnswerObserver):
+class Recordings(CallObserver, EarlyAnswerObserver, SessionEndObserver):
     """The recorded calls of one worker."""
 
     def __init__(self, worker: WorkerContext) -> None:
@@ -129,6 +132,13 @@ class Recordings(CallObserver, EarlyAnswerObserver):
             accept_answer_in_ack(self.worker, sender, ack, source)
             self.schedule(bridge.transfer_dialog_key)
 
+    def on_session_ending(self, call: Dialog, delete: Callable[[], None]) -> None:
+        """Delete the relay's session after the last reading of its packet counts."""
+        if (job := self.jobs.get(call.key)) is None:
+            delete()
+        else:
+            job.recording_step.counts.read_last(delete)
+
     def on_call_ended(self, call: Dialog, reason: EndReason) -> None:
         """Close the accounts of a call's recording, unless that has been done."""
         if call.key in self.jobs:
@@ -165,5 +175,6 @@ def enable_recording(worker: WorkerContext) -> None:
     """Enable recordings on a worker that has `Legs`."""
     recordings = worker.features[Recordings] = Recordings(worker)
     worker.features[CallObservers].append(recordings)
-    worker.features[EarlyAnswerObserver] = recordings
+    worker.features[EarlyAnswerObserver] = worker.features[SessionEndObserver] = recordings
+    worker.features[SentinelGroups] = SentinelGroups()
     worker.internal_message_handlers[STEP_DUE_IPC_TYPE] = recordings.on_step_request

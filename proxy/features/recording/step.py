@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.call_jobs import JobRunner
@@ -14,14 +14,13 @@ from proxy.dialog.feature_state.recording import RecordingPhase, RecordingState,
 from proxy.dialog.states import EndReason
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.relay_location import is_on_peer_loopback
-from proxy.features.media.relays import NgResponse, is_unknown_session
 from proxy.features.recording import sdp
 from proxy.features.recording.accounts import Accounts
-from proxy.features.recording.audio_check import AudioCheck, Verdict
+from proxy.features.recording.check_schedule import CHECK_INTERVAL_MS, CHECK_TOLERANCE_MS, CheckSchedule
 from proxy.features.recording.network import find_family, select_network
 from proxy.features.recording.recorded_call import RecordedCall, digest, is_srtp_passed_through, update_recording
 from proxy.features.recording.recorder import Recorder, RecorderSession
-from proxy.features.recording.recorder_check import CHECK_INTERVAL_MS, CHECK_TOLERANCE_MS
+from proxy.features.recording.relay_counts import RelayCounts
 from proxy.features.recording.subscriptions import StreamRequest, Subscriptions
 from proxy.features.uac.leg import Legs
 from proxy.limits.counters import UNRECORDED_CALLS_ENDED
@@ -30,8 +29,6 @@ NEVER: Final = -1
 _CHANGE_POLL_MS: Final = 100  # the end of a change that another worker makes is not reported
 _RETRY_MS: Final = 1_000
 _MAX_RELAY_RETRY_MS: Final = 30_000
-# Between replacements of subscriptions that do not work. Each takes four of the relay's ports until the call ends.
-_REPAIR_DELAYS_MS: Final = (2_000, 4_000, 8_000, 16_000, 30_000, 300_000)
 _MAX_PENDING_RELAY_COMMANDS: Final = 32  # the responses to a larger burst of queries overflow the socket
 _LAST_CONFIRMATION_TIMEOUT_MS: Final = 2_000
 _INCOMPLETE: Final = (
@@ -39,24 +36,16 @@ _INCOMPLETE: Final = (
 )
 
 
-class _Continuation(NamedTuple):
-    """Passes the result of an operation that no coroutine awaits to a function."""
-
-    on_result: Callable[[Any], None]
-
-    def resume(self, operation: AsyncOperation) -> None:
-        self.on_result(operation.result)
-
-
 class RecordingStep:
     """One worker's work on the recording of the call under `key`. All that another worker needs is in the record."""
 
     def __init__(self, legs: Legs, key: bytes, on_change: Callable[[], None]) -> None:
         self._legs, self._worker, self._key, self._on_change = legs, legs.worker, key, on_change
-        self._accounts = Accounts(legs, key)
+        self.schedule = CheckSchedule(legs.worker, key, on_change, self._needs_step)
+        self._accounts = Accounts(legs, key, self.schedule)
         self.recorder = Recorder(legs, key, self._accounts, on_change)
-        self._audio_check: AudioCheck | None = None
-        self._next_check_ms = 0
+        self.counts = RelayCounts(legs.worker, self._accounts, self.schedule, self)
+        self._conversation_keys = [key]
         self._offer = b""  # for a recorder, from subscriptions that have no answer yet
         self._settled_inputs: list[object] | None = None  # of the last step that left nothing to do
         self._relay_failures = 0
@@ -65,58 +54,73 @@ class RecordingStep:
         self._were_replanned = False
         # The sessions whose relay has ignored the request for an address family, each with that family.
         self._ignored_families: set[tuple[tuple[bytes, bytes], str]] = set()
-        self._repair_count = 0  # since the subscriptions last worked
-        self._next_repair_ms = 0
         self._logged_warnings: set[str] = set()
         self._decrypted_sources: object = None  # the relay session and the tags for which `keep_decrypting` has run
 
-    def _load(self) -> RecordedCall | None:
+    def load(self) -> RecordedCall | None:
+        """Return the call in its current state; None if it is gone, or another node is responsible."""
         call = self._legs.client.load_owned_dialog(self._key)
         state = None if call is None else load_recording(call)
         return None if call is None or state is None else RecordedCall(self._legs.tracker, call, state)
 
     async def run(self) -> int:
         """Take the step. Return the ms after which to repeat it even if nothing happens, or `NEVER`."""
-        if (recorded := self._load()) is None:
+        if (recorded := self.load()) is None:
             return NEVER
         if not recorded.call.is_live:
-            return self._finish(recorded.call, recorded.state)
+            return await self.run() if await self._read_last_counts() else self._finish(recorded.call, recorded.state)
         if not recorded.call.answered_ms:
             await self._keep_decrypting(recorded)  # a sequence number may wrap during early media
             return _RETRY_MS
+        if recorded.state.check_interval_ms and recorded.is_paused and await self._read_last_counts():
+            return await self.run()  # the call may have changed meanwhile
+        self._watch_pings()
         has_failed = self.recorder.give_up_if_failed(recorded.call, recorded.state)
-        if not has_failed and self._worker.wall_ms >= self._next_check_ms - CHECK_TOLERANCE_MS:
-            self._check(recorded)
+        has_checked = not has_failed and self._check_if_due(recorded)
         self.recorder.refresh_if_due(recorded.state)
         inputs = self._list_inputs(recorded)
         if has_failed or inputs != self._settled_inputs or recorded.is_changing:
+            self.schedule.leave()
             self._share_with_bridged_call(recorded)
             is_done = await self._synchronize()
             is_settled = is_done and not has_failed and recorded.state.phase != RecordingPhase.UNRECORDED
             self._settled_inputs = inputs if is_settled else None
-        delay_ms = max(self._next_check_ms - self._worker.wall_ms, 0)
+        elif has_checked:
+            self._plan_next_check(recorded)
+        delay_ms = max(self.schedule.next_step_ms - self._worker.wall_ms, 0)
         if self.recorder.stalls_at_ms > self._worker.wall_ms:
             delay_ms = min(delay_ms, self.recorder.stalls_at_ms - self._worker.wall_ms)
         return min(delay_ms, _CHANGE_POLL_MS) if recorded.is_changing else delay_ms
 
+    def _needs_step(self) -> bool:
+        """Return True if a follower's ping has failed, or its call has changed without an event, as by replication."""
+        if self.recorder.check is None or self.recorder.check.has_fault:
+            return True
+        records = [*map(self._legs.tracker.store.table.read, self._conversation_keys)]
+        if records == self.schedule.seen_records:
+            return False
+        self.schedule.seen_records = records
+        recorded = self.load()
+        return recorded is None or not recorded.call.is_live or self._list_inputs(recorded) != self._settled_inputs
+
     def _list_inputs(self, recorded: RecordedCall) -> list[object]:
         """Return all that `_synchronize` depends on. That does not include the time of the last evidence."""
-        states = [
-            replace(x, phase_since_ms=0, confirmed_ms=0) for x in filter(None, map(load_recording, recorded.calls))
-        ]
+        states = [*filter(None, map(load_recording, recorded.calls))]
+        for state in states:
+            state.phase_since_ms = state.confirmed_ms = state.check_interval_ms = 0
         calls = [(x.media_relay_state, x.media_move, x.transfer_state, x.bridge_state) for x in recorded.calls]
         parties = [party.reference for party in recorded.parties]
         return [states, calls, parties, self.recorder.load_session(recorded.state), self._must_replace_subscriptions]
 
     async def _synchronize(self) -> bool:
         """End the subscriptions that must not stay, and make those that are missing. Return False after a failure."""
-        recorded = self._load()
+        recorded = self.load()
         if recorded is not None and recorded.call.is_live:
             self._enter_wanted_phase(recorded)
         if recorded is not None and self._must_unsubscribe(recorded):
             if not await self._unsubscribe(recorded):
                 return False
-            recorded = self._load()
+            recorded = self.load()
         if recorded is None or not recorded.call.is_live:
             return True
         call, state = recorded.call, recorded.state
@@ -130,13 +134,14 @@ class RecordingStep:
                 self.recorder.agree_on(call, state, sdp.as_inactive(session.own_sdp), recorded.build_metadata())
             return await self._keep_decrypting(recorded)
         if not recorded.session.relay_name:
-            self._warn_once("cannot record a call without anchor_media()", call)
+            self.warn_once("cannot record a call without anchor_media()", call)
         if recorded.has_replaced_audio_line:
-            self._warn_once("a call's audio has moved to another m= line, which is not recorded", call)
+            self.warn_once("a call's audio has moved to another m= line, which is not recorded", call)
         is_exchange_pending = not recorded.session.answerer_tag
         return recorded.is_moving or is_exchange_pending or not recorded.source_tags or await self._subscribe(recorded)
 
-    def _warn_once(self, event: str, call: Dialog) -> None:
+    def warn_once(self, event: str, call: Dialog) -> None:
+        """Log a warning, unless this worker has logged it for the call."""
         if event not in self._logged_warnings:
             self._logged_warnings.add(event)
             self._worker.log.warning(event, call_id=call.call_id)
@@ -164,57 +169,60 @@ class RecordingStep:
         is_relay_busy = media is not None and len(media.relay_client.pending_commands) > _MAX_PENDING_RELAY_COMMANDS
         return is_relay_busy or self._worker.features[JobRunner].has_backlog
 
-    def _check(self, recorded: RecordedCall) -> None:
-        """Ask the relay and the recorder for evidence, count a gap, and end a call whose gap is too long."""
-        state, now_ms = recorded.state, self._worker.wall_ms
-        self._next_check_ms = self._next_check_ms or now_ms
-        if self._is_busy and now_ms < self._next_check_ms + CHECK_INTERVAL_MS:
-            return
-        self._next_check_ms = now_ms + CHECK_INTERVAL_MS
+    def _watch_pings(self) -> None:
+        """Pass a fault of the recorder to the calls that rely on this one, and take theirs into account."""
+        if (check := self.recorder.check) is not None:
+            check.follow_sentinel()
+            if check.has_fault:
+                self.schedule.on_fault()
+        self.schedule.ask_second_opinion_if_due()
+
+    def _check_if_due(self, recorded: RecordedCall) -> bool:
+        """Ask the relay and the recorder for evidence, count a gap, and end a call whose gap is too long.
+
+        Return False if that has to wait. A ping that another call has asked for is sent anyway.
+        """
+        state, now_ms, schedule = recorded.state, self._worker.wall_ms, self.schedule
+        due_ms = schedule.next_check_ms = schedule.next_check_ms or now_ms
+        needs_ping, schedule.needs_ping = schedule.needs_ping, False
+        if now_ms < due_ms - CHECK_TOLERANCE_MS or (self._is_busy and now_ms < due_ms + CHECK_INTERVAL_MS):
+            if needs_ping:
+                self.recorder.ping(state)
+            return False
+        schedule.next_check_ms = now_ms + CHECK_INTERVAL_MS
         if state.phase == RecordingPhase.UNRECORDED:
             self._accounts.on_gap_continuing()
             self._end_call_if_lost(recorded)
         self.recorder.ping(state)
         if state.subscribed_digest and state.phase in (RecordingPhase.RECORDING, RecordingPhase.UNRECORDED):
-            self._check_audio(state)
+            self.counts.read(state)
+        return True
 
-    def _check_audio(self, state: RecordingState) -> None:
-        """Query the relay. The step does not wait for that, because a pause must not."""
-        subscriptions, now_ms = self._subscriptions(state), self._worker.wall_ms
-        if self._audio_check is None or self._audio_check.tags != subscriptions.tags:
-            self._audio_check = AudioCheck(subscriptions.tags, is_new=False)
-        if self._worker.features[MediaAnchor].relay_client.liveness.is_silent(subscriptions.relay_name):
-            self._accounts.on_verdict(Verdict.UNKNOWN, now_ms)
+    def _plan_next_check(self, recorded: RecordedCall) -> None:
+        """Let a call in which nothing has changed rely on a sentinel, or be one, if its checks find no fault."""
+        state, check = recorded.state, self.recorder.check
+        if state.phase != RecordingPhase.RECORDING or not self.counts.is_sending or not check or not check.is_routine:
+            self.schedule.leave()
             return
-        operation = subscriptions.query()
-        operation.waiter = _Continuation(partial(self._on_packet_counts, self._audio_check, now_ms))
-        if operation.is_done:
-            operation.waiter.resume(operation)
+        self._conversation_keys = [call.key for call in recorded.calls]
+        self.schedule.on_routine_check(
+            lambda: (self.recorder.identify(state), state.relay_name), check, state.max_gap_ms
+        )
 
-    def _on_packet_counts(self, check: AudioCheck, asked_at_ms: int, responses: list[NgResponse | None]) -> None:
-        recorded = self._load() if check is self._audio_check else None
-        if recorded is None or not recorded.call.is_live or not recorded.ends:
-            return
-        state = recorded.state
-        has_moved = recorded.relay_session != (state.relay_name, state.relay_call_id)
-        verdict = check.judge(responses, recorded.sending_ends, state.unsent_streams, has_moved)
-        if any(map(is_unknown_session, filter(None, responses))) and self._is_at_running_peer(recorded):
-            verdict = Verdict.UNKNOWN
-        if verdict is Verdict.SENT and recorded.has_undecodable_codec:
-            verdict = Verdict.NOT_SENT
-            self._warn_once("media relay cannot convert the call's codec for the recorder", recorded.call)
-        self._accounts.on_verdict(verdict, asked_at_ms)
-        if verdict is Verdict.SENT:
-            self._repair_count = 0
-        is_broken = verdict is Verdict.BROKEN and not has_moved and not recorded.is_changing
-        if is_broken and asked_at_ms >= self._next_repair_ms:
-            self._next_repair_ms = asked_at_ms + _REPAIR_DELAYS_MS[min(self._repair_count, len(_REPAIR_DELAYS_MS) - 1)]
-            self._repair_count += 1
-            self._worker.log.warning("media relay does not send to the recorder", call_id=recorded.call.call_id)
-            self._must_replace_subscriptions = True
-            self._on_change()
+    async def _read_last_counts(self) -> bool:
+        """Read the relay's counts before the subscriptions end, unless they are recent. Return True after a wait."""
+        operation = AsyncOperation()
+        self.counts.read_last(partial(operation.finish, None))
+        has_to_wait = not operation.is_done
+        await operation
+        return has_to_wait
 
-    def _is_at_running_peer(self, recorded: RecordedCall) -> bool:
+    def replace_subscriptions(self) -> None:
+        """Have the step replace subscriptions that do not work."""
+        self._must_replace_subscriptions = True
+        self._on_change()
+
+    def is_at_running_peer(self, recorded: RecordedCall) -> bool:
         """Return True if the subscriptions may work on a peer's relay, so that this node's relay cannot deny them."""
         liveness = self._worker.features[MediaAnchor].relay_client.liveness
         relay_name = recorded.state.relay_name.decode("utf-8", "replace")
@@ -261,10 +269,10 @@ class RecordingStep:
             self._accounts.interrupt()  # both parties have left that session, and its relay may be gone
             subscriptions.end_without_waiting()
         else:
-            self._audio_check = None  # a pending query may find the subscriptions gone
-            if not await subscriptions.end(may_be_elsewhere=recorded.is_paused and self._is_at_running_peer(recorded)):
+            self.counts.stop()  # a pending query may find the subscriptions gone
+            if not await subscriptions.end(may_be_elsewhere=recorded.is_paused and self.is_at_running_peer(recorded)):
                 return False
-        self._audio_check = None
+        self.counts.stop()
         self._must_replace_subscriptions = self._were_replanned = False
 
         def forget(stored: RecordingState) -> None:
@@ -326,7 +334,7 @@ class RecordingStep:
             return await self._synchronize()
         is_receiving = session is not None and sdp.is_receiving(session.recorder_sdp)
         if session and not is_receiving and not sdp.is_inactive(session.own_sdp):
-            self._warn_once("recorder takes no audio, which counts as a gap", call)
+            self.warn_once("recorder takes no audio, which counts as a gap", call)
             return True
         offer = session.own_sdp if session and state.subscribed_digest else self._offer
         if not offer or state.plan_digest != plan_digest:
@@ -356,19 +364,19 @@ class RecordingStep:
             self._on_change()
             return False
         self._relay_failures = 0
-        is_new = self._audio_check is None and state.phase != RecordingPhase.RECORDING
+        is_new = not self.counts.is_started and state.phase != RecordingPhase.RECORDING
         if not update_recording(call, partial(_mark_as_subscribed, complete, unsent_streams)):
             return False
-        if is_new and (current := self._load()) is not None and current.call.is_live:
+        if is_new and (current := self.load()) is not None and current.call.is_live:
             if unsent_streams:
                 event = "recorder takes only one of the two streams"
                 self._worker.log.warning(event, recorder=session.name, call_id=call.call_id)
             self._accounts.on_subscribed()
-            self._audio_check = AudioCheck(subscriptions.tags, is_new=True)
-            self._next_check_ms = self._worker.wall_ms
+            self.counts.start(subscriptions.tags)
+            self.schedule.next_check_ms = self._worker.wall_ms
             if not self._is_busy:
-                self._next_check_ms += CHECK_INTERVAL_MS
-                self._check_audio(state)
+                self.schedule.next_check_ms += CHECK_INTERVAL_MS
+                self.counts.read(state)
         return True
 
     async def _request_offer(
@@ -441,6 +449,7 @@ class RecordingStep:
 
     def _finish(self, call: Dialog, state: RecordingState) -> int:
         """End the recording of a call that has ended. Return the ms until the next step, or `NEVER`."""
+        self.schedule.leave()
         if state.source_tags and state.phase != RecordingPhase.IDLE:
             self._subscriptions(state).end_without_waiting()
         self._accounts.enter(RecordingPhase.IDLE, call.ended_ms)
@@ -450,7 +459,7 @@ class RecordingStep:
             return NEVER
         if self._worker.wall_ms < call.ended_ms + _LAST_CONFIRMATION_TIMEOUT_MS:
             return _RETRY_MS  # the recorder's response to the BYE confirms the last second
-        self._accounts.on_silence()
+        self._accounts.on_recorder_lost()
         return NEVER
 
 

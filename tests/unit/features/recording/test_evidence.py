@@ -7,8 +7,7 @@ import pytest
 from proxy.dialog.feature_state.recording import load_recording, put_recording
 from proxy.features.recording.audio_check import AudioCheck, Verdict
 from tests.support.media.endpoint import AUDIO_CODECS
-
-TAGS = (b"recorder 1", b"recorder 2")
+from tests.support.media.recording_faults import TAGS, build_response
 
 
 def end_subscription(office):
@@ -141,14 +140,6 @@ def test_recording_that_release_1_2_has_started_continues_without_a_gap(office):
     assert office.read_status(calls[0])["seconds_unrecorded"] == 0
     office.restart_worker(), office.wait(2), office.assert_recorded(*calls)
     assert (len(office.recorders[0].invites), office.finish(calls[0])[0]["seconds_unrecorded"]) == (1, 0)
-
-
-def build_response(tag, received, sent, port=4000, packet_bytes=172):
-    stats = {b"packets": received, b"bytes": received * packet_bytes}
-    stream = {b"endpoint": {b"address": b"192.0.2.30", b"port": port}, b"stats": stats}
-    stream |= {} if sent is None else {b"stats_out": {b"packets": sent}}
-    medias = [{b"type": b"audio", b"flags": [b"send"], b"streams": [stream]}]
-    return {b"tags": {tag: {b"subscriptions": [{b"tag": b"a"}], b"medias": medias}, b"a": {b"medias": medias}}}
 
 
 @pytest.mark.parametrize(

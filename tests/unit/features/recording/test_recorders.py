@@ -10,8 +10,14 @@ from proxy.features.gateways.health_check import GatewayProber
 from proxy.features.recording.recorder_set import SetsWithoutReinviteChecks
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.recording import PAYLOAD
-
-one_recorder = pytest.mark.parametrize("office", [{"recorder_count": 1}], indirect=True, ids=["one"])
+from tests.support.media.recording_faults import (
+    LONGEST_GAP_BY_FAULT,
+    crashes,
+    hangs_up,
+    loses_power,
+    one_recorder,
+    restarts,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -31,34 +37,6 @@ def test_next_recorder_takes_a_call_that_the_first_does_not(office, status, gap)
     assert count_requests(*calls) == 2
     (summary,) = office.finish(calls[0])
     assert (summary["recorders"], summary["seconds_unrecorded"]) == (["second"], pytest.approx(gap, abs=0.11))
-
-
-def hangs_up(office, recorder):
-    recorder.open_sessions.clear()
-    recorder.send(recorder.sip.in_dialog("BYE"))
-
-
-def restarts(office, recorder):
-    recorder.open_sessions.clear()
-    recorder.status = 481
-
-
-def crashes(office, recorder):
-    """Its port is closed, which the transport layer reports as 503."""
-    recorder.lose_power()
-    office.world.unreachable_addresses.add(recorder.at)
-
-
-def loses_power(office, recorder):
-    recorder.lose_power()
-
-
-def leaves_a_load_balancer(office, recorder):
-    recorder.open_sessions.clear()
-    recorder.status = 503
-
-
-LONGEST_GAP_BY_FAULT = {hangs_up: 0.2, restarts: 1.2, crashes: 2.2, leaves_a_load_balancer: 2.2, loses_power: 3}
 
 
 @pytest.mark.parametrize(("fault", "longest_gap"), LONGEST_GAP_BY_FAULT.items())
