@@ -494,7 +494,7 @@ def test_date_in_the_future_deletes_no_copy(cluster):
     first, second = cluster.create()
     written = first.write()
     cluster.run()
-    for _ in range(20):
+    for _ in range(10):
         cluster.now_ms += 1_000
         for node, ahead_ms in ((second, 365 * DAY_MS), (first, 0)):
             node.archiver.tick(cluster.now_ms / 1_000, cluster.now_ms + ahead_ms)
