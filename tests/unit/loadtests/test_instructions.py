@@ -55,7 +55,7 @@ if IS_FULL_SIZE and shutil.which("rtpengine"):
 # For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
 FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
-    "call": (37_810, 27_220, 1_339, 19, 17, 19, 47),
+    "call": (37_810, 27_990, 1_233, 17, 15, 19, 51),
     "ping": (4_380, 2_700, 76, 2, 2, 4, 4),
     "keepalive": (3_590, 2_680, 88, 0, 0, 3, 4),
 }
