@@ -279,6 +279,7 @@ STARTERS = {
     "workers.cli.user_subcommands",
     "workers.cluster_admin.agent",
     "workers.cluster_admin.switchover",
+    "workers.cluster_setup.host_setup",
     "workers.demo.node",
     "workers.demo.scenario",
 }

@@ -17,6 +17,7 @@ from proxy.errors import SipherdError
 from workers.cli import quick_commands
 from workers.cli.cdr_subcommands import CDR_SUBCOMMANDS
 from workers.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
+from workers.cli.setup_subcommands import SETUP_SUBCOMMANDS
 from workers.cli.subcommands import CONFIG_ARGUMENT, SIP_USER_ARGUMENT, Subcommand, add_subcommand, declare_argument
 from workers.cli.user_subcommands import (
     USER_SUBCOMMANDS,
@@ -204,6 +205,9 @@ def check_config_and_policy(config: Path, destination: Path | None = None) -> No
     for host in settings.listen.hosts:
         if not is_local_address(host):
             print(f"{config}: the address {host} is currently not assigned to this host.")
+
+
+COMMANDS.extend(SETUP_SUBCOMMANDS)
 
 
 @register_subcommand(

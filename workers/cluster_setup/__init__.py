@@ -1,1 +1,1 @@
-"""`sipherd cluster init`, `export` and `join`, which turn a single node into a pair with a virtual IP."""
+"""`sipherd setup`, which prepares a machine, and `cluster init`, `export` and `join`, which form a pair."""

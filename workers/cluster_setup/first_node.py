@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import secrets
 from collections.abc import Iterator
 from ipaddress import ip_address
 from itertools import count
@@ -17,10 +16,12 @@ from proxy.errors import SipherdError
 from workers.cluster_admin.node_files import NodeFiles
 from workers.cluster_setup.host_files import NODE_ID_FILE, changing_files
 from workers.cluster_setup.joining import find_own_id, set_up_host
+from workers.cluster_setup.new_keys import generate_secret, write_secret
 from workers.cluster_setup.toml_edit import set_setting
 from workers.settings.cluster import CLUSTER_PORT, parse_cluster_url
 from workers.settings.file import load_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.sandbox import Sandbox
 from workers.settings.secret_values import FILE_PREFIX, NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
@@ -29,7 +30,6 @@ from workers.system.kernel_addresses import is_assigned_address
 from workers.system.systemd_units import SystemdUnits
 
 _KEY_FILE: Final = "cluster.key"
-_SECRET_FILE: Final = "node.secret"
 _LOCAL_DATABASE_HOSTS: Final = (None, "localhost", "127.0.0.1", "::1")
 
 
@@ -45,11 +45,11 @@ def init_cluster(
     text, directory, own_ip = read_config_text(path), config.path.parent, nodes[config.node.id].host
     changes = [*_move_listeners(config, virtual_ip), *_list_cluster_settings(config, nodes, virtual_ip)]
     changes += [("cluster", "witness", json.dumps(witness, ensure_ascii=False))] * bool(witness)
+    changes += [("streams", "takeover_reset", '"ack"')] * _can_reset_through_nat(config, SystemdUnits())
     copies = NodeFiles(directory, config.node.runtime_dir)
     with changing_files(config.node.runtime_dir, copies.create_copy_directory) as files:
         if config.node.secret in (None, *PUBLIC_EXAMPLE_SECRETS):
-            files.write(directory / _SECRET_FILE, f"{secrets.token_hex(32)}\n".encode())
-            changes.append(("node", "secret", f'"file:{_SECRET_FILE}"'))
+            changes.append(("node", "secret", write_secret(files, directory)))
         for change in reversed(changes):  # a new setting goes to the top of its section
             text = set_setting(text, *change)
         files.write(directory / NODE_ID_FILE, b"%d\n" % config.node.id)
@@ -60,7 +60,7 @@ def init_cluster(
     return [
         *files.messages,
         *_find_node_specific_lines(path, text, own_ip),
-        f"This is node {config.node.id}. Restart sipherd, and start sipherd-health and keepalived.",
+        f"This is node {config.node.id}. Run `sipherd setup`, which restarts sipherd and starts keepalived.",
         f"On each other node, run: ssh {own_ip} sipherd cluster export | sipherd cluster join",
     ]
 
@@ -83,7 +83,7 @@ def complete_first_node(path: Path, node_id: int | None, keepalived_file: Path) 
     node_id = find_own_id(hosts, node_id)
     new_files = {}
     if str(node.get("secret")).startswith(FILE_PREFIX):
-        new_files[node["secret"].removeprefix(FILE_PREFIX)] = f"{secrets.token_hex(32)}\n".encode()
+        new_files[node["secret"].removeprefix(FILE_PREFIX)] = generate_secret()
     if isinstance(cluster.get("key_file"), str):
         new_files[cluster["key_file"]] = zmq.curve_keypair()[1] + b"\n"
     copies = NodeFiles(path.parent, runtime_dir(path))
@@ -146,6 +146,13 @@ def _list_cluster_settings(
     databases = config.storage.sql_urls if config.needs_storage_process else ()
     if databases and all(urlsplit(url).hostname in _LOCAL_DATABASE_HOSTS for url in databases):
         yield "cluster", "provisioned", "true"
+
+
+def _can_reset_through_nat(config: Config, units: SystemdUnits) -> bool:
+    """Return True if the pair has connections to reset, systemd can run the helper, and no method has been chosen."""
+    has_streams = any(listeners for transport, listeners in config.listen.by_transport.items() if transport != "udp")
+    has_systemd = units.is_booted and Sandbox(units).runs(config.path)
+    return has_streams and has_systemd and "takeover_reset" not in config.streams.model_fields_set
 
 
 def _find_node_specific_lines(path: Path, text: str, own_ip: str) -> Iterator[str]:

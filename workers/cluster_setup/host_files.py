@@ -39,8 +39,8 @@ class HostFiles:
         self.messages: list[str] = []
         self._undo, self._owner = undo, owner
 
-    def write(self, path: Path, content: bytes, mode: int = 0o640) -> None:
-        """Write a file that the server may read, and by default other users may not.
+    def write(self, path: Path, content: bytes, mode: int = 0o640, group: int | None = None) -> None:
+        """Write a file that by default the server's group may read, and other users may not.
 
         A power failure leaves either the former file or the new one.
         """
@@ -59,7 +59,7 @@ class HostFiles:
         kept = former.name
         self._undo.callback(staged.unlink, missing_ok=True)
         staged.write_bytes(content)
-        os.chown(staged, -1, self._owner[1])
+        os.chown(staged, -1, self._owner[1] if group is None else group)
         staged.chmod(mode)
         if has_former := path.exists():
             former.unlink(missing_ok=True)
@@ -93,11 +93,16 @@ class HostFiles:
         }
         count = len(self.messages)
         for unit, name in RESTART_DROP_IN_BY_UNIT.items():
-            path = units.root / UNIT_DIRECTORY / f"{unit}.d" / name
-            if is_needed[unit] and not path.exists() and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
-                self.write(path, find_shipped_file(name).read_bytes(), 0o644)
+            if is_needed[unit] and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
+                self.install_drop_in(units, unit, name)
         if len(self.messages) > count and not units.reload():
             self.messages.append("Run `systemctl daemon-reload`, which has failed here.")
+
+    def install_drop_in(self, units: SystemdUnits, unit: str, name: str) -> None:
+        """Install a shipped drop-in, unless the unit has one of that name, which the operator may have edited."""
+        path = units.root / UNIT_DIRECTORY / f"{unit}.d" / name
+        if not path.exists():
+            self.write(path, find_shipped_file(name).read_bytes(), 0o644)
 
 
 @contextmanager

@@ -131,7 +131,7 @@ def join_cluster(path: Path, data: bytes, node_id: int | None, keepalived_file: 
         *lines,
         *host_files.messages,
         *(f"{note}." for note in (*files.notes, *notes)),
-        f"This is node {node_id}. Start sipherd, sipherd-health and keepalived, or reload sipherd.",
+        f"This is node {node_id}. Run `sipherd setup` to start its services, or reload sipherd.",
     ]
 
 
@@ -139,7 +139,7 @@ def set_up_host(host_files: HostFiles, config: Config, keepalived_file: Path) ->
     """Write keepalived's file and systemd's drop-ins, and create the tables of a database of this node's own."""
     host_files.write_keepalived_config(config, keepalived_file)
     if config.cluster.provisioned:
-        _create_tables(config)
+        create_tables(config)
     host_files.write_drop_ins(config, SystemdUnits())
 
 
@@ -196,8 +196,8 @@ def find_own_id(peer_hosts: dict[int, str], given_id: int | None) -> int:
     return found[0]
 
 
-def _create_tables(config: Config) -> None:
-    """Run `sipherd db create` as the server's user, who must own an SQLite file."""
+def create_tables(config: Config) -> bool:
+    """Run `sipherd db create` as the server's user, who must own an SQLite file. Return False if all exist."""
     user, group = find_server_owner(config.node.runtime_dir)
     command = [sys.executable, "-m", "workers", "db", "create", "-c", str(config.path)]
     result = subprocess.run(command, user=user, group=group, cwd=SOURCE_ROOT_DIRECTORY, capture_output=True, text=True)
@@ -205,3 +205,4 @@ def _create_tables(config: Config) -> None:
         raise SipherdError(f"cannot create the database tables: {result.stderr.strip().removeprefix('sipherd: ')}")
     for database in filter(Path.exists, list_sqlite_files(config)):
         sync_new_entry(database)
+    return any("nothing to do" not in line for line in result.stdout.splitlines())

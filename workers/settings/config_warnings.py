@@ -24,7 +24,9 @@ from workers.settings.node_secret import guessable_secret_warnings
 from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.policy_tables import unreplicated_table_warnings
 from workers.settings.routing import DEFAULT_SCRIPT
+from workers.settings.service_warnings import find_service_warnings
 from workers.settings.stir_warnings import find_stir_config_warnings
+from workers.system.systemd_units import SystemdUnits
 
 if TYPE_CHECKING:
     from workers.settings.policy_script import RoutingScript
@@ -46,6 +48,7 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     yield from guessable_secret_warnings(config.node)
     yield from find_cluster_config_warnings(config)
     yield from _replaced_default_tables_warnings(config)
+    yield from find_service_warnings(config, SystemdUnits())
     yield from missing_hold_music_warnings(config)
     yield from find_stir_config_warnings(config.stir, now)
 

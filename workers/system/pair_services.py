@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -12,18 +14,46 @@ from workers.system.systemd_units import UNIT_DIRECTORY, SystemdUnits
 
 SIPHERD_UNIT: Final = "sipherd.service"
 HEALTH_UNIT: Final = "sipherd-health.service"
+RESET_UNIT: Final = "sipherd-reset.service"
 KEEPALIVED_UNIT: Final = "keepalived.service"
 RTPENGINE_UNIT: Final = "rtpengine-daemon.service"
 RESTART_DROP_IN_BY_UNIT: Final = {KEEPALIVED_UNIT: "keepalived-restart.conf", RTPENGINE_UNIT: "rtpengine-restart.conf"}
+RELAY_CONFIG_FILE: Final = "etc/rtpengine/rtpengine.conf"
+_KEEPALIVED_CONFIG_FILE: Final = "etc/keepalived/keepalived.conf"
 # in a checkout, and in an installation
-_SHIPPED_DIRECTORIES: Final = (SOURCE_ROOT_DIRECTORY / "conf/failover", Path(sys.prefix, "share/sipherd"))
+_SHIPPED_DIRECTORIES: Final = (
+    SOURCE_ROOT_DIRECTORY / "conf/failover",
+    SOURCE_ROOT_DIRECTORY / "conf",
+    Path(sys.prefix, "share/sipherd"),
+)
 _CURRENT_SHIPPED_DIRECTORY: Final = "/opt/sipherd/share/sipherd"
 _POLICIES_THAT_RESTART: Final = (["always"], ["on-failure"])
 
 
 def find_shipped_file(name: str) -> Path:
-    """Return the path of one of the files of conf/failover."""
-    return next(filter(Path.is_dir, _SHIPPED_DIRECTORIES)) / name
+    """Return the path of one of the files of conf/failover or conf."""
+    return next(filter(Path.exists, (directory / name for directory in _SHIPPED_DIRECTORIES)))
+
+
+def list_missing_relay_drop_ins(units: SystemdUnits) -> list[str]:
+    """Return the names of the shipped drop-ins whose effect rtpengine's unit lacks."""
+    is_restarted = units.read_setting(RTPENGINE_UNIT, "Restart")[-1:] in _POLICIES_THAT_RESTART
+    rotates_ports = any("rotate-rtp-ports" in command for command in units.read_setting(RTPENGINE_UNIT, "ExecStart"))
+    # Sessions that are restored from Redis need their former ports.
+    keeps_sessions = _has_line(units.root / RELAY_CONFIG_FILE, r"[ \t]*redis[ \t]*=")
+    names = [] if rotates_ports or keeps_sessions else ["rtp-ports.conf"]
+    return names if is_restarted else [*names, RESTART_DROP_IN_BY_UNIT[RTPENGINE_UNIT]]
+
+
+def has_keepalived_config(units: SystemdUnits) -> bool:
+    """Return True if keepalived follows sipherd's health, as `sipherd cluster init` configures it."""
+    return _has_line(units.root / _KEEPALIVED_CONFIG_FILE, ".*sipherd-health")
+
+
+def _has_line(path: Path, pattern: str) -> bool:
+    with suppress(OSError):
+        return re.search(f"(?m)^{pattern}", path.read_text(errors="replace")) is not None
+    return False
 
 
 def find_service_faults(units: SystemdUnits, uses_relay: bool, uses_health_file: bool) -> Iterator[str]:

@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from proxy.errors import SipherdError
+
 UNIT_DIRECTORY: Final = "etc/systemd/system"  # the administrator's
 # in order of precedence, as in systemd.unit(5)
 _SEARCH_PATH: Final = (
@@ -31,6 +33,10 @@ class SystemdUnits:
     def is_booted(self) -> bool:
         """True if systemd is this system's service manager, as in sd_booted(3)."""
         return os.path.isdir(self.root / "run/systemd/system")
+
+    def is_installed(self, unit: str) -> bool:
+        """Return True if a unit has a file."""
+        return any(os.path.exists(self.root / directory / unit) for directory in _SEARCH_PATH)
 
     def is_running(self, unit: str) -> bool:
         """Return True if a unit has been started and has not stopped since."""
@@ -55,6 +61,12 @@ class SystemdUnits:
             return not subprocess.call(["systemctl", "daemon-reload"])
         except OSError:
             return False
+
+    def control(self, *arguments: str) -> None:
+        """Run `systemctl`. Raise SipherdError with its message if it fails."""
+        result = subprocess.run(["systemctl", *arguments], capture_output=True, text=True, errors="replace")
+        if result.returncode:
+            raise SipherdError(f"`systemctl {' '.join(arguments)}` has failed: {result.stderr.strip().rstrip('.')}")
 
     def _read_files(self, unit: str) -> Iterator[str]:
         """Yield the texts of a unit's file and of its drop-ins, in the order in which systemd applies them."""
