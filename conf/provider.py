@@ -97,6 +97,7 @@ async def route(request: sipherd.Request, caller: sipherd.User | None) -> None:
     number = to_e164(dialled, is_from_gateway=caller is None)
     if is_call:
         request.create_dialog("Pp")  # ping both parties, and end the call if one is gone
+        request.anchor_media()
     request.screen_caller_id()  # users present their own number, or withhold it
     if is_call and caller and request.is_emergency:
         await call_emergency_centre(request, caller, dialled)

@@ -39,7 +39,9 @@ def replace_patterns(text: str, *changes: tuple[str, str]) -> str:
 
 
 def add_anchoring(policy: str) -> str:
-    """Return a provider's policy after the tutorial's section on media anchoring."""
+    """Return a provider's policy with media anchoring, which the tutorial's own has had since release 1.4."""
+    if "anchor_media" in policy:
+        return policy
     return replace_patterns(policy, (r"( +)request.create_dialog.*\n", r"\g<0>\1request.anchor_media()\n"))
 
 

@@ -25,6 +25,7 @@ from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import GUIDE, NORTH, SOUTH, VOICEMAIL, Machine, section_steps
 
 SECOND_SERVER_SECTION = "A second server"
+TEST_CALL = re.findall(r"(?m)^    (sipherd test-call .*)", GUIDE)[0]
 
 
 @pytest.fixture
@@ -50,6 +51,22 @@ def call(machine: Machine, number: str) -> int:
     with Phone("+4940123456", (machine.address, machine.port), NORTH) as phone:
         phone.send(phone.build_invite(f"sip:{number}@{machine.address}:{machine.port}"))
         return phone.receive_final_response("INVITE").status
+
+
+def check_test_call(machine: Machine) -> None:
+    """Run the test call as it is, with a suspended callee, and with one whose voicemail answers."""
+    report = machine.run(TEST_CALL)
+    assert re.findall(r"(?m)^(Call|Audio|CDR) +(.*)", report) == [
+        ("Call", "answered"),
+        ("Audio", "in both directions, without a relay"),
+        ("CDR", "written"),
+    ]
+    assert "+4930555101" not in machine.run("sipherd ctl ul_dump")
+    machine.run("sipherd user suspend +4930555101")
+    assert "FAILED: REGISTER got 403" in machine.run(f"{TEST_CALL} || [ $? = 1 ]")
+    machine.run("sipherd user resume +4930555101; sipherd user set +4930555101 do_not_disturb=true")
+    assert "FAILED: another party" in machine.run(f"{TEST_CALL} || [ $? = 1 ]")
+    machine.run("sipherd user set +4930555101 do_not_disturb=false")
 
 
 @pytest.fixture
@@ -79,6 +96,7 @@ def test_following_provider_guide_yields_working_calls(
 
     first.run_sections("Install", "Configure", "Start")
     north.expect("REGISTER")
+    check_test_call(first)
 
     assert send(first, "REGISTER") == 200
     assert send(first, "REGISTER", password="wrong") == 401
@@ -92,17 +110,17 @@ def test_following_provider_guide_yields_working_calls(
     assert numbers(handset) == [user] * 2
     handset.auto_reply_status = 486
     assert call(first, user) == 200
-    assert numbers(voicemail) == [user]
+    assert numbers(voicemail) == ["+4930555101", user]
     assert call(first, "+4940123456") == 404, "no relaying from carrier to carrier"
     context = ssl.create_default_context(cafile=first.directory / "etc/sipherd/tls.crt")
     with socket.create_connection((first.address, port + 1)) as plain:
-        context.wrap_socket(plain, server_hostname="sip.example.com").close()
+        context.wrap_socket(plain, server_hostname="example.com").close()
 
     steps = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
-    init, join, check_status = steps[:3]  # the other steps set up the witness, on a third machine
+    init, join, _ = steps
     first.run(init)
     second.run(join)
-    assert "This is node 2" in second.run(f"{check_status.strip()} || [ $? = 2 ]")  # keepalived is not running
+    assert "This is node 2" in second.run("sipherd cluster status || [ $? = 2 ]")  # keepalived is not running
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
     for machine in machines:
         written = tomllib.loads((machine.directory / "etc/sipherd/sipherd.toml").read_text())

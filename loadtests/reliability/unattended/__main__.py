@@ -9,8 +9,10 @@ what they saw is compared with the CDRs. No gateway may be marked down.
 
 The run begins with --upgrades package upgrades at random moments, which may cause neither a restart nor a failover.
 With --first, the pair is set up with that package and its manual. The run ends with the standby's removal.
+With --ansible, the shipped playbook sets it up, changes a setting and replaces a machine; that needs ansible-core.
 
-Everyday tasks: customers, apply (edits on both nodes, a merge, a renewal and an undo), apply-restart and maintenance.
+Everyday tasks: setup (a second run, a backup and a lost drop-in), customers, apply (edits on both nodes, a merge, a
+renewal and an undo), apply-restart and maintenance.
 Faults: kill-sipherd, kill-keepalived, kill-health and kill-rtpengine (SIGKILL for that service of the active node),
 kill-standby (for all of the standby's), stall-rtpengine (three seconds), stop-rtpengine, reboot, power-cut,
 late-interface, forgotten-service (a boot without sipherd-health), upgrade-power-cut, restore (on a new machine), and
@@ -45,6 +47,7 @@ from loadtests.reliability.ledger.violations import Excuse, Kind, excuse_unrepli
 from loadtests.reliability.unattended.events import PairEvents
 from loadtests.reliability.unattended.manual import Package
 from loadtests.reliability.unattended.pair import MachinePair
+from loadtests.reliability.unattended.playbook import Playbook
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
 _PACKET_INTERVAL_S: Final = 0.1
@@ -145,7 +148,11 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         steps: Steps = [("upgrades", partial(events.upgrade, args.upgrades))] if args.upgrades else []
         steps += ((name, events.by_name[name]) for name in names)
         users = int(_USERS_PER_CALL * args.rate * _MAX_STEP_S * (len(steps) + args.upgrades))
-        agents.run_during(partial(pair.follow_tutorial, users))  # the carriers must respond to health checks
+        set_up = (
+            Playbook(pair, args.image.resolve(), directory / "ansible").set_up if args.ansible else pair.follow_tutorial
+        )
+        agents.run_during(set_up)  # the carriers must respond to health checks
+        agents.run_during(partial(pair.add_users, users))
         problems = _place_calls(agents, pair, steps, args)
         verdict = _audit_calls(agents, pair)
         problems = problems or [*map(str, verdict.violations), *_find_logged_problems(pair)]
@@ -178,6 +185,7 @@ def main() -> int:
     )
     parser.add_argument("package", type=Path, help="the Debian package")
     parser.add_argument("--first", type=Path, help="an older package, with which the pair is set up")
+    parser.add_argument("--ansible", action="store_true", help="set up the pair with conf/ansible/pair.yml")
     args = parser.parse_args()
     if args.first and args.upgrades < 2:
         parser.error("--first needs an upgrade for each machine")

@@ -45,6 +45,7 @@ class PairEvents:
         self._pair, self._package, self._random = pair, package, random.Random(seed)
         tasks = EverydayTasks(pair)
         self.by_name: dict[str, Callable[[], None]] = {
+            "setup": tasks.check_set_up,
             "customers": tasks.manage_customers,
             "apply": tasks.change_files,
             "apply-restart": tasks.apply_with_restart,

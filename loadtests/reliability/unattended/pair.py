@@ -78,29 +78,39 @@ class MachinePair:
             else:
                 machine.run("mkdir dist; cp sipherd_*.deb dist" if command == "./package" else command)
 
-    def follow_tutorial(self, users: int) -> None:
-        """Set up both machines, with `users` subscribers beside the tutorial's."""
-        page, first = self.package.read_page("provider.md"), self.add_machine(1)
+    def follow_tutorial(self) -> None:
+        """Set up both machines."""
+        page, first, second = self.package.read_page("provider.md"), self.add_machine(1), self.add_machine(2)
+        has_manual_relay = "sipherd setup" not in page  # until release 1.3
+        if not has_manual_relay:
+            second.run("rm sipherd_*.deb")  # the tutorial copies it
         self.follow_manual(first, "provider.md", "Install")
         first.run("cat >sipherd.toml", find_code_block(page, "toml"))
         if "`routing.py`:" in page:  # until release 1.3, the tutorial printed its policy
             first.run("cat >routing.py", find_code_block(page, "python"))
         self.follow_manual(first, "provider.md", "Configure")
-        self.follow_manual(first, "provider.md", "Anchor the media")
-        self._configure_rtpengine(first)
+        if has_manual_relay:
+            self.follow_manual(first, "provider.md", "Anchor the media")
+            self._configure_rtpengine(first)
         self.follow_manual(first, "provider.md", "Start")
-        rows = "".join(f"{SUBSCRIBER_PREFIX}{serial:05},{DOMAIN},{PASSWORD}\n" for serial in range(1, users + 1))
-        first.run("runuser -u sipherd -- sipherd db import -", f"username,domain,password\n{rows}")
         self.follow_manual(first, "provider.md", "Form the cluster")
-        second = self.add_machine(2)
         self.follow_manual(second, "provider.md", "Install the standby")
-        self._configure_rtpengine(second)
+        if has_manual_relay:
+            self._configure_rtpengine(second)
+        else:
+            self.follow_manual(second, "provider.md", "Check the pair")
+
+    def add_users(self, users: int) -> None:
+        """Add `users` subscribers to a new pair, and wait until it is ready."""
+        rows = "".join(f"{SUBSCRIBER_PREFIX}{serial:05},{DOMAIN},{PASSWORD}\n" for serial in range(1, users + 1))
+        self.wait_until_ready()
+        self.active.run("runuser -u sipherd -- sipherd db import -", f"username,domain,password\n{rows}")
         self.wait_until_ready()
         for machine in self.machines.values():
             machine.run("sync --file-system /")  # the operator's own edits are older than the first power cut
 
     def _configure_rtpengine(self, machine: BootedMachine) -> None:
-        """Do what the tutorial describes in words."""
+        """Do what the tutorial of release 1.3 describes in words."""
         for name, value in (("interface", NODE_IPS[machine.node]), ("listen-ng", "127.0.0.1:2223")):
             machine.run(f"sed -i '0,/^{name} = .*/s//{name} = {value}/' /etc/rtpengine/rtpengine.conf")
         self.follow_manual(machine, "media.md", "Restarting a relay")

@@ -34,6 +34,20 @@ class EverydayTasks:
     def __init__(self, pair: MachinePair) -> None:
         self._pair = pair
 
+    def check_set_up(self) -> None:
+        """Run `sipherd setup` again, try the protections that it has installed, and let it replace a lost drop-in."""
+        with self._pair.expect_no_failover():
+            for machine in (self._pair.active, self._pair.standby):
+                machine.run("sipherd setup; systemctl is-active sipherd-reset sipherd-backup.timer")
+                if _run_json(machine, "setup")["changed"]:
+                    raise ServerFailed(f"`sipherd setup` changes {machine.name} each time")
+                machine.run("systemctl start sipherd-backup; sipherd restore --check /var/backups/sipherd/day-?.tar.gz")
+                machine.run("logrotate --debug /etc/logrotate.d/sipherd 2>&1 | { ! grep ^error; }")
+            machine.run("rm /etc/systemd/system/rtpengine-daemon.service.d/rtp-ports.conf")
+            if "rtp-ports.conf" not in machine.run("sipherd check"):
+                raise ServerFailed("`sipherd check` misses the drop-in")
+            machine.run("sipherd setup relay; pgrep --full 'rtpengine.*--port-min'")
+
     def manage_customers(self) -> None:
         """Run the manual's `sipherd user` commands, twice as a script would."""
         for machine in (self._pair.standby, self._pair.active):

@@ -25,14 +25,15 @@ NORTH, SOUTH, VOICEMAIL = "127.0.2.1", "127.0.2.2", "127.0.2.3"
 PROGRAMS = {
     "apt-get": "",
     "package": "",
-    "chown": "",
-    "runuser": 'shift 3; exec "$@"',  # -u sipherd --
+    "scp": "",
     # HOST sipherd...; also rewrites the other machine's /var and virtual IP in the output to this machine's
     "ssh": 'there=${ROOT%/*}/$1; ETC=$there/etc "${@:2}" |\n'
     f'{sys.executable} {Path(__file__).with_name("rewrite_export.py")} "$there/" "$ROOT/" "${{1}}0" "${{ROOT##*/}}0"',
     "sipherd": '[[ $2 != init && $2 != join ]] || set -- "$@" --keepalived "$ETC/keepalived/keepalived.conf"\n'
     'set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
-    f'PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"',
+    f'[[ $1 == setup ]] || PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"\n'
+    # without systemd, `setup` leaves the services out
+    f'PYTHONPATH={SOURCES} {sys.executable} -m workers "$@" && systemctl restart sipherd',
     "systemctl": '[[ "$* " == *" sipherd "* ]] || exit 0\n'
     "[[ ! -e $ROOT/log ]] || sipherd stop &>/dev/null\n"
     'touch "$ROOT/log"; runs() { grep -c " running " "$ROOT/log"; }; before=$(runs)\n'

@@ -1,0 +1,14 @@
+# The machines and values for pair.yml. Keep the passwords in Ansible Vault.
+sipherd:
+  hosts: # by their permanent addresses
+    192.0.2.10:
+    192.0.2.11:
+  vars:
+    ansible_user: root
+    sipherd_package: "{{ lookup('fileglob', playbook_dir + '/../../dist/sipherd_*.deb') }}"
+    sipherd_policy: "{{ playbook_dir }}/../provider.py"
+    sipherd_virtual_ip: 192.0.2.100
+    sipherd_carrier_password: secret
+    sipherd_test_users: # the caller and the callee of the test call, with their passwords
+      "+4930555100@example.com": secret-1
+      "+4930555101@example.com": secret-2

@@ -1,0 +1,60 @@
+"""Sets up the two machines with the shipped Ansible playbook, and runs it again for the tasks that it promises."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed
+from loadtests.reliability.unattended.pair import MachinePair, run_ctl
+
+
+class Playbook:
+    """A copy of conf/ansible in `directory`, with the package where the inventory expects it."""
+
+    def __init__(self, pair: MachinePair, image: Path, directory: Path) -> None:
+        self._pair, self._directory = pair, directory / "conf/ansible"
+        shutil.copytree(PROJECT_ROOT / "conf", directory / "conf")
+        (directory / "dist").mkdir()
+        shutil.copy(pair.package.file, directory / "dist/sipherd_package.deb")
+        self._environment = os.environ | {
+            "ANSIBLE_HOME": str(directory),
+            "ANSIBLE_PIPELINING": "1",
+            "ANSIBLE_PRIVATE_KEY_FILE": str(image / "root/.ssh/id_ed25519"),
+            "ANSIBLE_SSH_ARGS": "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null",
+            "LC_ALL": "C.UTF-8",
+        }
+
+    def set_up(self) -> None:
+        """Set up two empty machines, change a setting that needs a restart, and replace the first machine."""
+        pair = self._pair
+        pair.add_machine(1), pair.add_machine(2)
+        self._run()
+        if changes := self._run():
+            raise ServerFailed(f"the second run of the playbook has made {changes} changes")
+        with (self._directory / "sipherd.toml.j2").open("a") as template:
+            template.write("\n[location]\ncapacity = 123_456\n")
+        self._run()
+        pair.machines[2].run("grep 123_456 /etc/sipherd/sipherd.toml")
+        pair.machines[1].cut_power()
+        pair.add_machine(1)
+        self._run()
+        if run_ctl(pair.machines[1], "cluster_status")["Failover"]["problems"]:
+            raise ServerFailed("the new machine has not joined the remaining node")
+
+    def _run(self) -> int:
+        """Run the playbook, and return the number of tasks that have changed something."""
+        result = subprocess.run(
+            ["ansible-playbook", "-i", "inventory.yml", "pair.yml"],
+            cwd=self._directory,
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+        )
+        if result.returncode:
+            raise ServerFailed(f"the playbook has failed: {result.stdout[-3_000:]}{result.stderr[-1_000:]}")
+        return sum(map(int, re.findall(r" changed=(\d+)", result.stdout)))
