@@ -18,7 +18,13 @@ from workers.settings.sandbox import Sandbox
 from workers.settings.sections import Config
 from workers.system.durable_files import STAGING_SUFFIX, create_staging_file, install_durably, sync_new_entry
 from workers.system.kernel_addresses import read_local_addresses
-from workers.system.pair_services import KEEPALIVED_UNIT, RESTART_DROP_IN_BY_UNIT, RTPENGINE_UNIT, find_shipped_file
+from workers.system.pair_services import (
+    KEEPALIVED_UNIT,
+    RESET_UNIT,
+    RESTART_DROP_IN_BY_UNIT,
+    RTPENGINE_UNIT,
+    find_shipped_file,
+)
 from workers.system.systemd_units import UNIT_DIRECTORY, SystemdUnits
 
 NODE_ID_FILE: Final = "node.id"
@@ -84,7 +90,7 @@ class HostFiles:
         self.write(path, _build_keepalived_config(addresses[0], config.cluster.bind.host).encode())
 
     def write_drop_ins(self, config: Config, units: SystemdUnits) -> None:
-        """Have systemd restart keepalived and rtpengine, if it runs the server with this configuration."""
+        """Have systemd restart keepalived and rtpengine and start the reset helper, if it runs this configuration."""
         if not (units.is_booted and Sandbox(units).runs(config.path)):
             return
         is_needed = {
@@ -95,6 +101,10 @@ class HostFiles:
         for unit, name in RESTART_DROP_IN_BY_UNIT.items():
             if is_needed[unit] and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
                 self.install_drop_in(units, unit, name)
+        needs_helper = config.streams.takeover_reset == "ack" and not units.is_enabled(RESET_UNIT)
+        if needs_helper and units.is_installed(RESET_UNIT) and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
+            units.control("enable", "--quiet", RESET_UNIT)
+            self.messages.append(f"Enabled {RESET_UNIT}, which starts with sipherd.")
         if len(self.messages) > count and not units.reload():
             self.messages.append("Run `systemctl daemon-reload`, which has failed here.")
 

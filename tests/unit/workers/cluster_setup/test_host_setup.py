@@ -153,9 +153,13 @@ def test_pair_gets_resets_that_pass_a_nat_and_their_helper(prepared, monkeypatch
     monkeypatch.setattr(first_node, "SystemdUnits", lambda: prepared)
     prepared.edit("[streams]\n", f"[streams]\n{setting}")
     prepared.write("lib/systemd/system/keepalived.service")
+    prepared.write("lib/systemd/system/sipherd-reset.service")
     keepalived_file = prepared.root / "etc/keepalived/keepalived.conf"
     first_node.init_cluster(prepared.path, ["127.0.0.1", "198.51.100.77"], "127.0.0.100", keepalived_file)
     assert load_config(prepared.path).streams.takeover_reset == method
+    assert prepared.is_enabled("sipherd-reset.service") == (method == "ack")
+    prepared.commands.clear()
+    (prepared.root / "etc/systemd/system/multi-user.target.wants/sipherd-reset.service").unlink(missing_ok=True)
     assert len(prepared.list_service_warnings()) == (method == "ack")
     prepared.set_up("services")
     units = ["sipherd-reset"] * (method == "ack") + ["sipherd", "sipherd-health", "keepalived"]
