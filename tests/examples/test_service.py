@@ -133,6 +133,12 @@ def test_ported_number_rings_its_owner_and_has_the_owners_mailbox(provider, owne
         assert (where(voicemail), diversions(voicemail)) == (f"box {owner}", [f"{owner} user-busy"])
 
 
+def test_retransmitted_answer_has_the_number_as_it_was_dialled(provider):
+    invite = provider.dial("040123456")
+    answers = [provider.answer(invite, 200)[-1] for _ in range(2)]
+    assert [each.message.to_uri for each in answers] == [b"sip:040123456@example.com"] * 2
+
+
 def test_number_that_is_ported_out_goes_to_a_carrier(provider):
     provider.add_trunk("ported-out@example.com", numbers=["+4930555199"])
     assert [where(provider.dial("555199")), where(provider.call_in("+4930555199"))] == ["north +4930555199", 404]
