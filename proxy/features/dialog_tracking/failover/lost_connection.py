@@ -11,6 +11,7 @@ our Via instead, but not every stack does. So the INVITE is retransmitted on a n
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from proxy.core.branch import Branch
@@ -72,9 +73,15 @@ class InvitePoller(TransactionUser):
         self._silent_polls = 0
         self._last_response = b""
         self._expects_repetition = False
+        self._is_outdated: Callable[[], bool] | None = None
 
-    def start(self, now: float) -> None:
-        """Take over the transaction's events, and schedule the first retransmission."""
+    def start(self, now: float, is_outdated: Callable[[], bool] | None) -> None:
+        """Take over the transaction's events, and schedule the first retransmission.
+
+        Nothing is sent until `is_outdated` returns False. A node that has just restarted does not know yet whether its
+        peer has seen the call answered.
+        """
+        self._is_outdated = is_outdated
         self._client.transaction_user = self
         self._fork.worker.transaction_layer.timers.start(now, _POLL_INTERVAL_S, self, 0)
 
@@ -83,6 +90,10 @@ class InvitePoller(TransactionUser):
         fork, branch, client = self._fork, self._branch, self._client
         if client.state > TransactionState.PROCEEDING:
             return
+        if self._is_outdated is not None and self._is_outdated():
+            fork.worker.transaction_layer.timers.start(now, _POLL_INTERVAL_S, self, 0)
+            return
+        self._is_outdated = None
         limit = _MAX_POLLS_AFTER_LAST_RESPONSE if self._last_response else _MAX_POLLS_WITHOUT_ANY_RESPONSE
         self._silent_polls += 1
         if self._is_left_to_peer(self._silent_polls >= limit):

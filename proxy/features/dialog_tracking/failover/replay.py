@@ -278,8 +278,9 @@ class InviteRecoveryAfterTakeover(TimerOwner):
                 layer.outbox.append((invite, address, listener, client))
         branch.client_transaction = client
         fork.start_branch_timers(branch, now)
-        if not is_outdated and has_lost_connection(worker, branch, self.is_from_peer):
-            InvitePoller(fork, branch, self.dialog, self.may_send_invite and (is_recent or is_ringing)).start(now)
+        if has_lost_connection(worker, branch, self.is_from_peer):
+            poller = InvitePoller(fork, branch, self.dialog, self.may_send_invite and (is_recent or is_ringing))
+            poller.start(now, partial(self._may_have_stopped_ringing, branch) if is_outdated else None)
         push = branch.target.push_notification_data
         if push and branch.state == CALLING and not push.is_unreachable and is_reachable(worker, branch.target):
             for feature in worker.features.hooks_for_delay_branch:

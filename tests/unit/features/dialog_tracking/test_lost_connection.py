@@ -12,6 +12,7 @@ from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.view import DialogView
+from proxy.features.dialog_tracking.failover.replay import InviteRecoveryAfterTakeover
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import parse_address
 from tests.support.features.gateway_calls import challenge, requests, responses
@@ -123,6 +124,16 @@ def test_repeated_responses_do_not_restart_timer_c(node):
     replace_worker(node, "failover")
     sent = [each for _ in range(185) for each in node.answer(invite, 180) + node.advance(1.001)]
     assert CANCEL in summary(sent)
+
+
+def test_restarted_node_waits_for_its_peers_records_before_it_retransmits(node, monkeypatch):
+    invite = ring_over_tcp(node, {})
+    unsynchronised_peers = {1}
+    monkeypatch.setattr(InviteRecoveryAfterTakeover, "_may_have_stopped_ringing", lambda *_: bool(unsynchronised_peers))
+    assert not requests(replace_worker(node, "restart") + node.advance(10))
+    unsynchronised_peers.clear()
+    sent = node.advance(1)
+    assert (summary(sent), summary(node.answer(invite, 200))) == ([INVITE], ["200"])
 
 
 def test_call_that_the_peer_has_seen_answered_is_left_alone(node):
