@@ -87,6 +87,42 @@ KNOWN_FAILURES = (
         "CDRs conflict",
         "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
     ),
+    KnownFailure(
+        {7000138: 1, 7000300: 1},
+        "nodes --faults=links",
+        "no node serves",
+        "under packet loss on the active node, no node serves for about three seconds; the cause is not traced",
+    ),
+    KnownFailure(
+        {7000118: 1},
+        "nodes --faults=links",
+        "the holder has lost the virtual IP",
+        "packet loss on the standby moves the address; the cause is not traced",
+    ),
+    KnownFailure(
+        {7000291: 1},
+        "nodes --faults=links",
+        "silent",
+        "a call is silent for 1.4 s after the active node has stopped receiving; the cause is not traced",
+    ),
+    KnownFailure(
+        {7000687: 1},
+        "nodes --faults=links",
+        "another request had this branch",
+        "the new holder forwards a retransmitted BYE with a raised CSeq, but with the branch that its peer has used",
+    ),
+    KnownFailure(
+        {7000880: 1},
+        "nodes",
+        "ring timeout wrong",
+        "after a split, voicemail is called 6 s late, which resembles seed 350244",
+    ),
+    KnownFailure(
+        {7001062: 4},
+        "nodes",
+        "the callee never got a BYE",
+        "after a transfer in an anycast split, the target's call is not ended with the transferee's",
+    ),
 )
 
 

@@ -38,6 +38,6 @@ def _may_be_retransmission(record: bytes, answered_ms: int, store: DialogStore) 
     since_ms = answered_ms - _RETRANSMISSION_GAP_MS
     if read_creator_node(record) != store.rules.node_id:
         return not store.may_trust_silence(sharing_tag, since_ms)
-    # In a split brain, the traffic of a virtual IP may have gone to the peer for a while.
-    has_virtual_ip = bool(sharing_tag) and not store.rules.is_anycast_cluster
-    return has_virtual_ip and not store.has_served_alone_since(sharing_tag, max(since_ms, read_created_ms(record)))
+    # In a split brain, the traffic of a shared address may have gone to the peer for a while.
+    shares_address = bool(sharing_tag) or store.rules.is_anycast_cluster
+    return shares_address and not store.has_served_alone_since(sharing_tag, max(since_ms, read_created_ms(record)))

@@ -64,6 +64,7 @@ from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 
 _DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
+_2XX_RETENTION_MS: Final = 35_000  # 64*T1, and the next sweeps
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 STATUS_REQUEST_TERMINATED: Final = 487
 _MESSAGE_KEY_SEPARATOR: Final = b"\0!"
@@ -101,6 +102,10 @@ class MessageAwaitingDialog(NamedTuple):
     branch_hash: int = 0
     # only for a 2xx, whose `cseq` is the one the callee saw
     callee_addresses: CalleeRoutingInfo | None = None
+
+    def may_be_retransmitted(self, now_ms: int) -> bool:
+        """Return True for a 2xx of which a later copy may yet answer the call, which must then get this one's time."""
+        return self.dialog_event == DialogEvent.INVITE_2XX and 0 <= now_ms - self.time_ms < _2XX_RETENTION_MS
 
     @property
     def dialog_table_key(self) -> bytes:

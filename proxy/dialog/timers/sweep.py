@@ -164,6 +164,7 @@ class DialogSweep:
         if not is_applied and (
             self._sweeps_since_peer_sync < _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
             or key not in self._keys_of_messages_to_retry
+            or (unmatched is not None and unmatched.may_be_retransmitted(store.wall_ms))
         ):
             self._keys_of_messages_to_retry.add(key)
             return
