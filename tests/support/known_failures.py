@@ -123,6 +123,12 @@ KNOWN_FAILURES = (
         "the callee never got a BYE",
         "after a transfer in an anycast split, the target's call is not ended with the transferee's",
     ),
+    KnownFailure(
+        {7001238: 2},
+        "nodes",
+        "phone answered",
+        "in an anycast split, a phone and voicemail answer, and voicemail's inferred CDR supersedes the call's",
+    ),
 )
 
 

@@ -31,6 +31,7 @@ DEPENDENCIES = [
 ]
 # Requirements that the defaults meet, with a change that breaks them.
 BREAKING_VALUES = {
+    "cdr_copies": {"cdr_copies": False},
     "verify_servers": {"verify_servers": False},
     "history_hours": {"history_hours": 0},
     "the dialled number, which user replaces": {"user": "agent"},
