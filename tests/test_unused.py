@@ -22,7 +22,7 @@ USED_ELSEWHERE = {
     "libraries and Python call them": {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
-        "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
+        "inherit_cache", "isolation_level", "linger", "num_tickets",
         "__call__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
         "connection_made", "datagram_received", "mtime", "reducer_override", "submodule_search_locations",
     },

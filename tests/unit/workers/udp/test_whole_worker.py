@@ -220,6 +220,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(context):
 def test_worker_has_handler_for_every_internal_message(harness):
     internal_messages = harness.worker.worker_context.internal_message_handlers
     to_others = {
+        "CDR_COPY",
         "CLUSTER_COMMAND",
         "PEER_COMMAND",
         "PROVISIONED_ROWS",
