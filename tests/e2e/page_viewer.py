@@ -9,6 +9,7 @@ import base64
 import itertools
 import json
 import os
+import select
 import subprocess
 from pathlib import Path
 from typing import Any, Self
@@ -17,6 +18,7 @@ from loadtests.nodes.servers import wait_for
 
 CHROMIUM = "chromium --headless=new --no-sandbox --disable-gpu --hide-scrollbars --no-first-run"
 WAIT_TIMEOUT_S = 30.0
+_COMMAND_TIMEOUT_S = 120.0
 
 
 class Viewer:
@@ -60,6 +62,7 @@ class Viewer:
         os.write(self._write, json.dumps(command).encode() + b"\0")
         while True:
             while b"\0" not in self._buffer:
+                assert select.select([self._read], [], [], _COMMAND_TIMEOUT_S)[0], f"no response to {method}"
                 piece = os.read(self._read, 1 << 20)
                 assert piece, "the browser has exited"
                 self._buffer += piece
