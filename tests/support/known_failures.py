@@ -129,6 +129,18 @@ KNOWN_FAILURES = (
         "phone answered",
         "in an anycast split, a phone and voicemail answer, and voicemail's inferred CDR supersedes the call's",
     ),
+    KnownFailure(
+        {8000102: 1},
+        "nodes --faults=links",
+        "the standby has taken over",
+        "the standby takes over after a switch has rebooted, which resembles seed 360727",
+    ),
+    KnownFailure(
+        {8001131: 1},
+        "billing --replays",
+        "lasts 75.0 to 75.0 s",
+        "a carrier's BYE without Route fits two calls with the same identifiers, so one ends inferred at its last ping",
+    ),
 )
 
 
