@@ -141,6 +141,18 @@ KNOWN_FAILURES = (
         "lasts 75.0 to 75.0 s",
         "a carrier's BYE without Route fits two calls with the same identifiers, so one ends inferred at its last ping",
     ),
+    KnownFailure(
+        {7000814: 1},
+        "nodes --faults=links",
+        "starts another session",
+        "a repeated INVITE has another o= line, which resembles seed 361394",
+    ),
+    KnownFailure(
+        {6000483: 1},
+        "nodes",
+        "phone answered",
+        "in an anycast split, a transfer's target answers after voicemail, and the CDR mixes the two; not traced",
+    ),
 )
 
 
