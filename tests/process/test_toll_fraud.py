@@ -62,6 +62,7 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     create_tables(url := f"sqlite:///{machine.directory}/var/lib/sipherd/sipherd.db")
     for user in (ALICE, BOB, DAVE):
         add_user(url, user, "example.com", "example.com", PASSWORD)
+    machine.run("sipherd setup keys")
     machine.run("systemctl start sipherd")
     try:
         assert (site.alice.register(), site.bob.register()) == (200, 200)
