@@ -5,7 +5,6 @@ It uses the DevTools protocol over a pipe, so no other package is needed.
 
 from __future__ import annotations
 
-import base64
 import itertools
 import json
 import os
@@ -99,11 +98,10 @@ class Viewer:
         self.send_command("Input.dispatchKeyEvent", type="keyDown", **key_event)
         self.send_command("Input.dispatchKeyEvent", type="keyUp", **key_event)
 
-    def screenshot(self, width: int, height: int, scheme: str = "light") -> bytes:
-        """Return a PNG screenshot at this size, asserting that there is no horizontal scrolling."""
+    def resize(self, width: int, height: int, scheme: str = "light") -> None:
+        """Show the page at this size, asserting that there is no horizontal scrolling."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.send_command("Emulation.setDeviceMetricsOverride", **size)
         features = [{"name": "prefers-color-scheme", "value": scheme}]
         self.send_command("Emulation.setEmulatedMedia", features=features)
         assert self.evaluate("document.documentElement.scrollWidth") <= width
-        return base64.b64decode(self.send_command("Page.captureScreenshot", format="png")["data"])

@@ -50,8 +50,8 @@ def test_status_page_finds_and_ends_a_call(tmp_path):
             viewer.type("111")
             viewer.wait_for_text("Active calls")
             viewer.wait_for_text("called 4930333@example.com: not reached: no phone is registered")
-            viewer.screenshot(1_000, 780)
-            viewer.screenshot(380, 1_100, "dark")
+            viewer.resize(1_000, 780)
+            viewer.resize(380, 1_100, "dark")
             assert_cross_origin_blocked(viewer, port)
             for text in ("Active calls", "End this call?"):
                 viewer.wait_for_text(text)
@@ -70,7 +70,7 @@ def assert_live_updates(viewer: Viewer, disable_gateway: Callable[[], object]) -
     viewer.send_command("Network.setBlockedURLs", urls=[])
     viewer.wait_for_text("disabled")
     assert viewer.evaluate("document.getElementById('stale').hidden")
-    viewer.screenshot(320, 900)
+    viewer.resize(320, 900)
     lines = "[...document.querySelectorAll('.gateways :is(a, span)')].map(word => word.getClientRects().length)"
     assert viewer.evaluate(lines) == [1] * 4
 
