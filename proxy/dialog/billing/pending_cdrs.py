@@ -26,15 +26,15 @@ def find_earliest_cdr_end_ms(key: bytes, record: bytes, outage: Outage, now_ms: 
     call = DialogView(key, record)
     if call.has_flag(FLAG_RECORDER_LEG | FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL):
         return now_ms
-    ends_ms = [now_ms if call.is_live else call.ended_ms]
-    if call.answered_ms and call.is_live:
-        ends_ms.append(max(now_ms - _PENDING_BYE_MS, call.answered_ms))
-    if call.answered_ms and (call.media_move or (call.is_live and call.has_flag(FLAG_END_REQUESTED))):
-        ends_ms.append(call.answered_ms)
+    end_ms = now_ms if call.is_live else call.ended_ms
     if not call.answered_ms:
-        if call.created_ms < outage.lost_setups_before_ms:
-            ends_ms.append(call.created_ms)
-    elif outage.is_unverified(call) or _has_pinged_billing_gateway(call):
+        return min(end_ms, call.created_ms) if call.created_ms < outage.lost_setups_before_ms else end_ms
+    ends_ms = [end_ms]
+    if call.is_live:
+        ends_ms.append(max(now_ms - _PENDING_BYE_MS, call.answered_ms))
+    if call.media_move or (call.is_live and call.has_flag(FLAG_END_REQUESTED)):
+        ends_ms.append(call.answered_ms)
+    if outage.is_unverified(call) or _has_pinged_billing_gateway(call):
         ends_ms.append(call.answered_ms + outage.seen_after_answer_ms(call))
     elif call.has_flag(CALLER_PING_FLAGS | CALLEE_PING_FLAGS):
         first_missed_pings = map(read_unreachable_since, (call.caller, *call.callees))
