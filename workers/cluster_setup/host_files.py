@@ -90,7 +90,7 @@ class HostFiles:
         self.write(path, _build_keepalived_config(addresses[0], config.cluster.bind.host).encode())
 
     def write_drop_ins(self, config: Config, units: SystemdUnits) -> None:
-        """Have systemd restart keepalived and rtpengine and start the reset helper, if it runs this configuration."""
+        """Install the restart drop-ins and enable the reset helper, if systemd runs this configuration."""
         if not (units.is_booted and Sandbox(units).runs(config.path)):
             return
         is_needed = {

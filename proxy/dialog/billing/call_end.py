@@ -28,7 +28,7 @@ def rank_end(evidence: int, time_ms: int) -> int:
     """Return a number that is higher for the better of two observations of a call's end.
 
     The stronger `EndEvidence` is better. Then the earlier time is, because whatever ends a call again comes too late.
-    But of two last signs of life, the later one is better.
+    But of two last recorded activities, the later one is better.
     """
     time_ms = min(max(time_ms, 0), _MAX_TIME_MS)
     return evidence << _TIME_BITS | (time_ms if evidence == EndEvidence.LAST_SEEN else _MAX_TIME_MS - time_ms)

@@ -121,5 +121,5 @@ class CallDetailRecord(TypedDict):
     because the new node may have seen only a retransmission of its 2xx."""
 
     end_basis: NotRequired[str]
-    """With an inferred `end`: `last_seen` if that is the call's last sign of life, or `isolated` if the node was cut
-    off from the network when it gave the call up."""
+    """With an inferred `end`: `last_seen` if that is the call's last recorded activity, or `isolated` if the node was
+    cut off from the network when it gave the call up."""
