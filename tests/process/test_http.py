@@ -38,7 +38,8 @@ class HttpControlClient:
         self.port = find_free_port()
         self.server = make(f'[control]\nhttp = "127.0.0.1:{self.port}"\n{more}')
         self.server.start()
-        wait_for(lambda: "management interface listening" in self.server.log)
+        log = self.server.log
+        assert log.index("management interface listening") < log.index(" running ")
 
     def http_request(self, method: str, path: str, body: Any, **headers: str) -> tuple[int, bytes]:
         client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)

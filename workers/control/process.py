@@ -77,6 +77,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
         tasks = [monitor_task, *(task for _, task in http_servers)]
         if process_context.config.cluster.is_clustering_enabled:
             tasks.append(loop.create_task(StartCheck(process_context).run(endpoint.child_process_runner)))
+        await asyncio.sleep(0)  # the HTTP listeners must be open before the first heartbeat reports readiness
         process_context.log.debug("control process started")
         while not stop_event.is_set():
             process_context.heartbeat()
