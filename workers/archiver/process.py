@@ -12,18 +12,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-import orjson
-
-from proxy.dialog.billing.outage import Outage
-from proxy.dialog.billing.pending_cdrs import find_earliest_cdr_end_ms
-from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.limits import counters
-from proxy.shm.batch_scan import iter_batches
 from proxy.shm.table_integrity import table_intact_since_ms
 from workers.archiver.completeness import find_latest_sources
+from workers.archiver.dialog_scan import DialogScan
 from workers.archiver.exchange import SegmentExchange
 from workers.archiver.intake import DAY_MS, CdrIntake
 from workers.archiver.lost_calls import note_start, settle_table_loss
+from workers.archiver.peers import list_dialog_peers, list_peers
 from workers.archiver.report import CopyReporter
 from workers.archiver.store import CopyStore
 from workers.runtime import archiver_link
@@ -32,7 +28,6 @@ from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage, send_internal_message
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.settings.replicated_data import CLUSTER_CONTENTS_DIALOGS
 from workers.system.clocks import wall_ms
 
 _POLL_INTERVAL_MS: Final = 250
@@ -42,10 +37,6 @@ _SAVE_INTERVAL_S: Final = 30.0
 _MIN_SAVE_INTERVAL_S: Final = 2.0
 _FILE_CHECK_INTERVAL_S: Final = 10.0
 _VERIFICATION_INTERVAL_S: Final = 3_600.0  # one segment each time
-_MIN_SCAN_INTERVAL_S: Final = 2.0
-_SCAN_CPU_SHARE: Final = 0.005  # a large dialog table is scanned less often
-_DIALOGS_PER_SCAN_BATCH: Final = 200
-_UNRECORDED_END_MS: Final = 1_000  # a worker may be about to store the end of a call
 _MESSAGES_PER_TICK: Final = 64
 _MAX_MESSAGE_BYTES: Final = 1 << 18
 _SEGMENTS_PER_LIMIT: Final = 256
@@ -69,14 +60,13 @@ class Archiver:
         self._counters = context.tables.process_table.counters(context.process_table_row)
         self._nodes_without_cdrs: set[int] = set()
         self._read_signature: object = None  # of the CDR file, when it was last read to its end
-        self._written_until_ms = 0  # at the last scan of the dialogs, the file had every CDR that ends earlier
-        self._catalog_sent_at = self._saved_at = self._next_file_check_at = self._next_scan_at = float("-inf")
+        self._catalog_sent_at = self._saved_at = self._next_file_check_at = float("-inf")
         self._is_saved = False
         self._next_verification_at = now + _VERIFICATION_INTERVAL_S
         self._verified_segment = ""
         assert context.tables.dialogs is not None
-        self._dialogs = context.tables.dialogs
-        note_start(self._store.state, table_intact_since_ms(self._dialogs), now_ms)
+        self._dialog_scan = DialogScan(context.tables.dialogs, context.heartbeat_and_yield_cpu)
+        note_start(self._store.state, table_intact_since_ms(context.tables.dialogs), now_ms)
 
     def tick(self, now: float, now_ms: int) -> int:
         """Do the work that is due, and return the ms until the next call."""
@@ -88,8 +78,7 @@ class Archiver:
             names = sorted(self._store.catalog.stored_bytes, key=lambda name: (name <= self._verified_segment, name))
             self._verify_segment(names[0] if names else "", now)
         message_count = self._receive_messages(now)
-        if now >= self._next_scan_at:
-            self._scan_dialogs(now, now_ms)
+        self._dialog_scan.run_if_due(now, now_ms)
         has_more = self._copy_own_cdrs(now, now_ms)
         self._is_saved &= not self._store.has_changed
         interval_s = _MIN_CATALOG_INTERVAL_S if self._store.has_changed else _CATALOG_INTERVAL_S
@@ -115,22 +104,15 @@ class Archiver:
             if not self._exchange.is_awaiting_live_peer(now):
                 break
             poll.poll(_POLL_INTERVAL_MS)
-        batches = iter_batches(self._dialogs.scan, _DIALOGS_PER_SCAN_BATCH)
-        self._store.state.has_stopped_idle = all(is_dialog_tombstone(each) for batch in batches for _, each in batch)
+        self._store.state.has_stopped_idle = self._dialog_scan.are_all_cdrs_written()
         self._save(now)
 
     def _review_own_source(self, now_ms: int) -> None:
         """Draw the conclusions about this node's own CDRs that need the peers' catalogs."""
         state, config = self._store.state, self._context.config
-        state.peers = tuple(sorted(self._list_peers() - self._nodes_without_cdrs))
+        state.peers = tuple(sorted(list_peers(self._context, state.peers) - self._nodes_without_cdrs))
         if state.table_loss is not None:
-            dialog_peers = {
-                node
-                for each in config.cluster.clusters
-                if CLUSTER_CONTENTS_DIALOGS in config.replicated_data_kinds(each)
-                for node in (state.peers if config.cluster.from_database else each.peers)
-            }
-            settle_table_loss(state, dialog_peers, now_ms)
+            settle_table_loss(state, list_dialog_peers(config, state.peers), now_ms)
         if state.table_loss is None and state.catalog.is_source_replaced():
             state.catalog.begin_source(config.node.id, now_ms)
 
@@ -194,17 +176,6 @@ class Archiver:
         except ValueError:
             self._counters.add(counters.CLUSTER_BAD_FRAMES)
 
-    def _scan_dialogs(self, now: float, now_ms: int) -> None:
-        """Find the time up to which the CDR file has all CDRs. A dialog is removed only after its CDR is written."""
-        table, started_at = self._dialogs, time.thread_time()
-        outage, until_ms = Outage(table), now_ms - _UNRECORDED_END_MS
-        for records in iter_batches(table.scan, _DIALOGS_PER_SCAN_BATCH) if table.count else ():
-            for key, record in records:
-                until_ms = min(until_ms, find_earliest_cdr_end_ms(key, record, outage, now_ms))
-            self._context.heartbeat_and_yield_cpu()
-        self._written_until_ms = max(until_ms, 1)
-        self._next_scan_at = now + max(_MIN_SCAN_INTERVAL_S, (time.thread_time() - started_at) / _SCAN_CPU_SHARE)
-
     def _copy_own_cdrs(self, now: float, now_ms: int) -> bool:
         """Copy a batch of new CDRs. Return True if more may be waiting."""
         segment_bytes = self._context.config.dialog.cdr_copy_bytes // _SEGMENTS_PER_LIMIT
@@ -215,7 +186,7 @@ class Archiver:
                     return True
                 self._read_signature = signature
             if self._store.state.table_loss is None:
-                self._store.catalog.own_source.complete_until_ms = self._written_until_ms
+                self._store.catalog.own_source.complete_until_ms = self._dialog_scan.written_until_ms
             self._reporter.on_own_cdrs_copied(now)
         return False
 
@@ -243,13 +214,6 @@ class Archiver:
         self._exchange.send_catalog()
         with self._reporting_disk_errors(now):
             self._exchange.push(self._intake.segment_name)
-
-    def _list_peers(self) -> set[int]:
-        cluster, page = self._context.config.cluster, self._context.tables.cluster_status
-        if not cluster.from_database:
-            return {node for each in cluster.clusters for node in each.peers}
-        clusters = orjson.loads(page.read() or b"{}").get("clusters", ()) if page is not None else ()
-        return {node["node_id"] for each in clusters for node in each["list"]["Nodes"]} or {*self._store.state.peers}
 
     def _save(self, now: float) -> None:
         self._saved_at, self._is_saved = now, True
