@@ -192,7 +192,10 @@ class DialogStore:
         return 0 < sole_since_ms <= since_ms and not self.is_split_brain()
 
     def has_served_alone_since(self, sharing_tag: bytes, since_ms: int) -> bool:
-        """Return True if the traffic of a sharing tag has come to this node without a gap since a Unix time."""
+        """Return True if the traffic of a sharing tag has come to this node without a gap since a Unix time.
+
+        Unlike for `may_trust_silence`, a peer's changes do not make up for a gap.
+        """
         verdict, sole_since_ms = read_verdict(self.cluster, sharing_tag)
         return verdict is Verdict.SOLE and sole_since_ms <= since_ms
 

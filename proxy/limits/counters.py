@@ -127,7 +127,7 @@ RECEIVED_DATAGRAMS: Final = declare_counter("sipherd:received_datagrams")
 SENT_DATAGRAMS: Final = declare_counter("sipherd:sent_datagrams")
 """Datagrams sent."""
 DATAGRAMS_READ_FOR_OTHER_WORKER: Final = declare_counter("sipherd:neighbour_datagrams")
-"""Always 0, because workers no longer read each other's sockets."""
+"""Always 0, because each worker reads only its own sockets. It is kept for existing dashboards."""
 SEND_ERRORS: Final = declare_counter("sipherd:send_errors")
 """Datagrams that the kernel failed to send."""
 DATAGRAMS_DROPPED_BY_KERNEL: Final = declare_counter("sipherd:receive_drops")

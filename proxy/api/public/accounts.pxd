@@ -4,6 +4,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.runner cimport PolicyRunner
 from proxy.core.user cimport User as InternalUser
+from proxy.features.access.actor cimport find_tenant
 from proxy.features.auth.directory cimport DirectoryEntry, UserDirectory
 
 @cython.final
@@ -23,5 +24,4 @@ cdef class Account:
 
 @cython.locals(entry=DirectoryEntry)
 cpdef User get_with_settings(WorkerContext worker, InternalUser user)
-cdef bytes _tenant_of(ProxyRequest request)
 cdef UserDirectory _require_directory(WorkerContext worker)

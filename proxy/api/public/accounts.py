@@ -16,6 +16,7 @@ from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import PolicyRunner
 from proxy.core.user import User as InternalUser
+from proxy.features.access.actor import find_tenant
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import DirectoryEntry, DirectoryUnavailable, UserDirectory
 from proxy.features.auth.user_settings import SettingProblem, SettingsSchema, SettingValues
@@ -96,7 +97,7 @@ async def find_user(runner: PolicyRunner, number: str, domain: str | None) -> Us
     """Return the user who has a name or number. Without a `domain`, a short name is that of the request's tenant."""
     worker, domains = runner.worker, runner.worker.registrar.rules.domains
     if domain is None:
-        tenant = _tenant_of(runner) if isinstance(runner, ProxyRequest) else b""
+        tenant = find_tenant(runner) if isinstance(runner, ProxyRequest) else b""
     else:
         host = normalize_domain(encode_text(domain))
         tenant = domains.local_domain_for_host(host) or host
@@ -136,18 +137,6 @@ def get_with_settings(worker: WorkerContext, user: InternalUser) -> User | None:
         return to_public_user(user)
     entry = _require_directory(worker).get_user(decode_text(user.name), decode_text(user.domain))
     return None if entry is None else with_account(to_public_user(user), Account(worker, entry))
-
-
-def _tenant_of(request: ProxyRequest) -> bytes:
-    """Return the domain of the user for whom a request acts, or else the one that it names; b"" if there is none."""
-    if request.forwarded_by is not None:
-        return request.forwarded_by.domain
-    if caller := request.forwarding.authenticated_caller:
-        return caller.rpartition(b"@")[2]
-    domains, host = request.worker.registrar.rules.domains, normalize_domain(request.uri.host)
-    domain = domains.local_domain_for_host(host) or b""
-    # An address of this server stands for the first domain, which is a guess if there are others.
-    return domain if domain == host or len(set(domains.domain_by_host.values())) == 1 else b""
 
 
 def _require_directory(worker: WorkerContext) -> UserDirectory:

@@ -12,6 +12,7 @@ import orjson
 
 from proxy.dialog.billing.account import read_caller_account
 from proxy.dialog.billing.answer_margin import MAX_ANSWER_MARGIN_MS
+from proxy.dialog.billing.call_end import FLAG_BY_END_BASIS
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
 from proxy.dialog.billing.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
@@ -28,11 +29,9 @@ from proxy.dialog.encoding.layout import (
     END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
     FLAG_ANSWER_INFERRED_FROM_BYE,
-    FLAG_END_AT_LAST_SEEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_UNCONFIRMED,
     FLAG_RECORDED,
-    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     GATEWAY_BYE_PENDING_FLAGS,
@@ -279,10 +278,9 @@ def _add_inferences_to_cdr(flags: int, margin: bytes, is_end_inferred: bool) -> 
     _cdr_buffer.add(b',"inferred":[%b]' % b",".join([*names, b'"end"'] if is_end_inferred else names))
     if margin and not is_answer_missed:
         _add_seconds_to_cdr(b',"answer_margin":', min(decode_numbers(margin, 1)[0], MAX_ANSWER_MARGIN_MS))
-    if is_end_inferred and flags & FLAG_TIMED_OUT_WHILE_NODE_ISOLATED:
-        _cdr_buffer.add(b',"end_basis":"isolated"')
-    elif is_end_inferred and flags & FLAG_END_AT_LAST_SEEN:
-        _cdr_buffer.add(b',"end_basis":"last_seen"')
+    bases = [basis for basis, flag in FLAG_BY_END_BASIS.items() if flags & flag]
+    if is_end_inferred and bases:
+        _add_json_string_to_cdr(b',"end_basis":', bases[0].encode())
 
 
 def format_forwards(stored: bytes) -> bytes:

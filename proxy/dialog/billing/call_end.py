@@ -22,6 +22,11 @@ from proxy.dialog.view import DialogView, Party
 END_RANK_BITS: Final = 49
 _TIME_BITS: Final = 46
 _MAX_TIME_MS: Final = (1 << _TIME_BITS) - 1
+# The values of a CDR's `end_basis`. If a record has both flags, the first applies.
+FLAG_BY_END_BASIS: Final = {
+    "isolated": layout.FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
+    "last_seen": layout.FLAG_END_AT_LAST_SEEN,
+}
 
 
 def rank_end(evidence: int, time_ms: int) -> int:

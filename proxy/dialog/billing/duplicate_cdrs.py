@@ -11,12 +11,8 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from proxy.dialog.billing.call_end import END_RANK_BITS, rank_end, read_ranked_end
-from proxy.dialog.encoding.layout import (
-    FLAG_END_AT_LAST_SEEN,
-    FLAG_END_INFERRED_FROM_TIMEOUT,
-    FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
-)
+from proxy.dialog.billing.call_end import END_RANK_BITS, FLAG_BY_END_BASIS, rank_end, read_ranked_end
+from proxy.dialog.encoding.layout import FLAG_END_INFERRED_FROM_TIMEOUT
 from proxy.dialog.replication.call_identity import MAX_START_DIFFERENCE_MS, CallTimes, is_same_call
 from proxy.dialog.replication.outcome_certainty import EndEvidence, rate_end
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
@@ -28,7 +24,6 @@ _MAX_CALL_END_TIME_MS: Final = (1 << 48) - 1
 _ANSWER_OBSERVED: Final = 1 << END_RANK_BITS
 _ANSWERED: Final = 2 << END_RANK_BITS
 _REASON_BY_TEXT: Final = {text: reason for reason, text in END_REASON_TEXTS.items()}
-_FLAG_BY_END_BASIS: Final = {"isolated": FLAG_TIMED_OUT_WHILE_NODE_ISOLATED, "last_seen": FLAG_END_AT_LAST_SEEN}
 
 
 class CdrSummary(NamedTuple):
@@ -87,7 +82,7 @@ def _rank_answer(cdr: CdrFields) -> int:
 def _rate_end(cdr: CdrFields) -> int:
     if "end" not in (cdr.get("inferred") or ()) and cdr.get("code") != 408:
         return EndEvidence.OBSERVED
-    flags = FLAG_END_INFERRED_FROM_TIMEOUT | _FLAG_BY_END_BASIS.get(str(cdr.get("end_basis")), 0)
+    flags = FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_BY_END_BASIS.get(str(cdr.get("end_basis")), 0)
     return rate_end(_REASON_BY_TEXT.get(str(cdr.get("reason")), EndReason.NONE), flags)
 
 

@@ -164,7 +164,7 @@ FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL: Final = 1 << 27
 FLAG_RECORDED: Final = 1 << 28  # the record has the state of a SIPREC recording
 FLAG_RECORDER_LEG: Final = 1 << 29  # the record is not a call but this server's dialog with a recorder, and has no CDR
 FLAG_ACK_MISSING: Final = 1 << 30  # the call ended while its ACK was overdue
-# The inferred end is the call's last sign of life. Earlier versions may leave this set when they clear the other two.
+# The inferred end is the last recorded activity. Earlier versions may leave this set when they clear the other two.
 FLAG_END_AT_LAST_SEEN: Final = 1 << 31
 ENDED_ONLY_BY_TIMEOUT_FLAGS: Final = (
     FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_TIMED_OUT_WHILE_NODE_ISOLATED | FLAG_END_AT_LAST_SEEN

@@ -19,7 +19,7 @@ class MergeRule(Enum):
     WITH_TRANSFER = 3  # if only the loser has seen the running transfer begin
     WITH_ANSWER_TIME = 4  # if the call gets the loser's answer time
     WITH_END_TIME = 5  # if the call ends by a BYE that only the loser has seen
-    EITHER = 6  # if only the loser has it
+    EITHER = 6  # if only the loser has it, until the CDR is written
     WITH_MOVE = 7  # if both have seen the 2xx, and only the loser has moved the media; so do those of `WITH_SDP_ANSWER`
     LATEST = 8  # if its decimal time is later, or is the same and has a mark after a space
 

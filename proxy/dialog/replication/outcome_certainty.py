@@ -45,7 +45,7 @@ class EndEvidence(IntEnum):
 
     ISOLATED = 0  # a timeout on a node that received no traffic
     TIMEOUT = 1  # this server has given the call up, and no party has confirmed that it lasted until then
-    LAST_SEEN = 2  # the party that bills the call had lost it, so its last sign of life counts as the end
+    LAST_SEEN = 2  # the party that bills the call had lost it, so its last recorded activity counts as the end
     UNCONFIRMED_BYE = 3  # a party has hung up, but the other one has not accepted a BYE
     OBSERVED = 7  # a message proves the end
 

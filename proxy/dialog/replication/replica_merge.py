@@ -31,8 +31,7 @@ ringing record wins over one without any response.
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
 the loser's state for that leg. The same holds for a running transfer that only the loser knows.
 Each leg also gets the higher CSeq numbers of the two records. The call gets the earlier answer, the better end
-(call_end.py) and the later sign of life, unless its CDR is written. split_merge.py covers records with different
-answering callees or ends, BYEs that only the loser has pending, and media that only the loser has moved.
+(call_end.py) and the later last recorded activity, unless its CDR is written. split_merge.py has the rare cases.
 """
 
 from __future__ import annotations
@@ -151,6 +150,7 @@ STATE_DELETED = int(DialogState.DELETED)
 # how long a call that ends through a merge is kept, for late messages
 _ENDED_DIALOG_RETENTION_S = 5
 _FIELDS_BY_MERGE_RULE = {rule: list_fields_merged(rule) for rule in MergeRule}
+_EITHER_FIELDS = _FIELDS_BY_MERGE_RULE[MergeRule.EITHER]
 _LATEST_FIELDS = _FIELDS_BY_MERGE_RULE[MergeRule.LATEST]
 
 
@@ -420,8 +420,11 @@ def _mark_second_media_session(winner: bytes, loser: bytes) -> bytes:
         return winner
     if not get_u32(winner, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY or not _is_same_call(winner, loser):
         return winner
-    if _is_routed_by_two_nodes(winner, loser) or read_optional_field_value(loser, ROUTED_TWICE_FIELD):
+    if _is_routed_by_two_nodes(winner, loser):
         return copy_with_optional_field(winner, ROUTED_TWICE_FIELD, b"1")
+    for name in _EITHER_FIELDS:
+        if value := read_optional_field_value(loser, name):
+            winner = copy_with_optional_field(winner, name, value)
     return winner
 
 

@@ -1,7 +1,7 @@
-"""Merges the outcomes of an answered call whose messages two disconnected nodes have shared (rule R24).
+"""The rare cases of merging two nodes' copies of a call, whose messages the nodes have shared (rule R24).
 
-`replica_merge.py` calls these functions only for such records and for bridged or forwarded calls, so they are not
-compiled.
+The copies may have different answering callees or ends, or only one of them may have a pending BYE, a transfer, a
+forward or a media move. `replica_merge.py` calls these functions only in those cases, so they are not compiled.
 """
 
 from __future__ import annotations

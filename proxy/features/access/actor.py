@@ -16,6 +16,7 @@ from proxy.features.access.tenants import are_in_same_tenant
 from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import normalize_host_of_address
+from proxy.registrar.domains import normalize_domain
 from proxy.sip.uri import parse_uri
 
 
@@ -39,6 +40,18 @@ def find_sender(forwarding: ForwardingState) -> Actor:
 def may(request: ProxyRequest, action: Action, owner: bytes) -> bool:
     """Return True if the actor of a request may do an action to what the AoR `owner` owns."""
     return is_permitted(request.worker.registrar.rules.domains, find_actor(request), action, owner)
+
+
+def find_tenant(request: ProxyRequest) -> bytes:
+    """Return the domain of the user for whom a request acts, or else the one that it names; b"" if there is none."""
+    if request.forwarded_by is not None:
+        return request.forwarded_by.domain
+    if caller := request.forwarding.authenticated_caller:
+        return caller.rpartition(b"@")[2]
+    domains, host = request.worker.registrar.rules.domains, normalize_domain(request.uri.host)
+    domain = domains.local_domain_for_host(host) or b""
+    # An address of this server stands for the first domain, which is a guess if there are others.
+    return domain if domain == host or len(set(domains.domain_by_host.values())) == 1 else b""
 
 
 def is_in_called_tenant(request: ProxyRequest) -> bool:

@@ -98,7 +98,7 @@ class Accounts:
         return until_ms
 
     def _doubt_presumption(self) -> None:
-        """Have the presumed time booked as a gap, unless the sentinel has lost its session too."""
+        """Count the presumed time as a gap, unless the sentinel has lost its session too."""
         if self._presumed_ms:
             self._schedule.on_session_lost(partial(self._take_back, self._presumed_ms))
             self._presumed_ms = 0

@@ -159,7 +159,7 @@ class CheckSchedule:
                 group.losses.pop(0)[1]()
 
     def ask_second_opinion_if_due(self) -> None:
-        """Have a follower ping the recorder, if that is slow to respond to this sentinel."""
+        """Ping the recorder in a follower's session too, if it is slow to respond to this sentinel."""
         group = self._led_group
         if group is not None and self.next_step_ms <= self._worker.wall_ms < self.next_check_ms:
             follower = next(iter(group.followers))

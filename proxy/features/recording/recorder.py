@@ -236,7 +236,7 @@ class Recorder:
             self._get_check(found[0], state, session.name).run()
 
     def refresh_if_due(self, state: RecordingState) -> None:
-        """Have the step send a re-INVITE, if pings do not show that the recorder still has the session."""
+        """Request a re-INVITE from the next step, if pings do not show that the recorder still has the session."""
         if self.check is None or not self.check.needs_refresh:
             return
         found, session = self._find_leg(state.leg_key), self.load_session(state)

@@ -218,7 +218,7 @@ class RecordingStep:
         return has_to_wait
 
     def replace_subscriptions(self) -> None:
-        """Have the step replace subscriptions that do not work."""
+        """Request that the next step replaces the subscriptions, because they do not work."""
         self._must_replace_subscriptions = True
         self._on_change()
 
@@ -281,7 +281,7 @@ class RecordingStep:
         return update_recording(recorded.call, forget)
 
     async def _keep_decrypting(self, recorded: RecordedCall) -> bool:
-        """Have the relay follow the parties' SRTP while no recorder is subscribed. Return False after a failure."""
+        """Keep the relay decrypting the parties' SRTP while no recorder is subscribed. Return False after a failure."""
         sources = recorded.relay_session, recorded.source_tags
         if sources == self._decrypted_sources or recorded.is_moving or not recorded.source_tags:
             return True
