@@ -121,7 +121,7 @@ KNOWN_FAILURES = (
         {7001062: 4},
         "nodes",
         "the callee never got a BYE",
-        "after a transfer in an anycast split, the target's call is not ended with the transferee's",
+        "an anycast split heals while a transfer's target answers, and nothing ends that call when the transfer fails",
     ),
     KnownFailure(
         {7001238: 2},
@@ -146,12 +146,6 @@ KNOWN_FAILURES = (
         "nodes --faults=links",
         "starts another session",
         "a repeated INVITE has another o= line, which resembles seed 361394",
-    ),
-    KnownFailure(
-        {6000483: 1},
-        "nodes",
-        "phone answered",
-        "in an anycast split, a transfer's target answers after voicemail, and the CDR mixes the two; not traced",
     ),
 )
 

@@ -345,14 +345,18 @@ def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int)
 
 
 def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
-    """Return the offset in a dialog record of the callee leg that answered first. If none answered,
-    return that of the last leg, or 0 if there are no legs.
+    """Return the offset in a dialog record of the callee leg whose answer is the call's.
+
+    A merge can give another leg an earlier time, from a 2xx that a peer could not forward. If no leg has the call's
+    time, return the one that answered first. If none answered, return the last leg, or 0 if there are no legs.
     """
     p = encoded_dialog
     answering_leg = last_leg = 0
     leg = RECORD_HEADER_BYTES
     while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         answered_ms = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
+        if answered_ms and answered_ms == get_u64(p, ANSWERED_MS_OFFSET):
+            return leg
         if answered_ms and (not answering_leg or answered_ms < get_u64(p, answering_leg + LEG_ANSWERED_MS_OFFSET)):
             answering_leg = leg
         last_leg = leg
