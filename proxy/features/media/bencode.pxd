@@ -1,15 +1,17 @@
 cimport cython
 from proxy.sip.bytes_builder cimport BytesBuilder
-from proxy.sip.grammar cimport find_byte, slice_equals
+from proxy.sip.grammar cimport slice_equals
 
-cdef int _MAX_NESTING_DEPTH
+cdef int _MAX_NESTING_DEPTH, _KEY_HASH_MASK, _MAX_SMALL_INTEGER_DIGITS
+
+cdef Py_ssize_t _hash_key(const unsigned char *data, Py_ssize_t start, Py_ssize_t end) noexcept
 
 @cython.final
 cdef class KeyFilter:
     cdef frozenset open_keys
-    cdef list keys_by_size
+    cdef list keys_by_hash
     @cython.locals(keys=list, key=bytes)
-    cdef bytes find_key(self, bytes data, Py_ssize_t start, Py_ssize_t end)
+    cdef bytes find_key(self, const unsigned char *data, Py_ssize_t start, Py_ssize_t end)
 
 cpdef bytes bencode_dumps(object value)
 @cython.locals(text=str, data=bytes, pairs=dict)
@@ -19,17 +21,16 @@ cpdef object bencode_loads(bytes data, KeyFilter key_filter=*)
 
 @cython.final
 cdef class BencodeReader:
-    cdef bytes data
+    cdef const unsigned char *data
     cdef KeyFilter key_filter
-    cdef Py_ssize_t offset
+    cdef Py_ssize_t offset, size
     @cython.locals(kind=int, items=list, pairs=dict, name=bytes, key=bytes, start=Py_ssize_t)
     cdef object read_value(self, int depth, bint has_open_keys)
     @cython.locals(kind=int, depth=Py_ssize_t)
     cdef _skip_value(self)
-    @cython.locals(p="const unsigned char *")
-    cdef inline int _peek(self) except -1
-    cdef inline bint _skip_end_marker(self) except -1
-    @cython.locals(p="const unsigned char *", start=Py_ssize_t)
+    cdef inline int _peek(self) noexcept
+    cdef inline bint _skip_end_marker(self) noexcept
+    @cython.locals(p="const unsigned char *", start=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t, number="long long")
     cdef object _read_integer(self)
     @cython.locals(p="const unsigned char *", start=Py_ssize_t)
     cdef bytes _read_string(self)

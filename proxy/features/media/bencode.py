@@ -10,10 +10,12 @@ import cython
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.sip.grammar import find_byte, slice_equals
+    from proxy.sip.grammar import slice_equals
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 _MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
+_KEY_HASH_MASK = 0xFF
+_MAX_SMALL_INTEGER_DIGITS = 18  # they fit into 64 bits
 # The value under this key is the result of `encode_pairs_once`, and stands for those pairs.
 ENCODED_PAIRS = "encoded pairs"
 
@@ -63,18 +65,22 @@ class KeyFilter:
     """The dictionary keys to decode. The dictionary under one of `open_keys` is decoded with all its own keys."""
 
     def __init__(self, keys: Sequence[bytes], open_keys: Sequence[bytes]) -> None:
-        self.open_keys, known = frozenset(open_keys), (*keys, *open_keys)
-        sizes = range(max(map(len, known)) + 1)
-        self.keys_by_size = [[key for key in known if len(key) == size] for size in sizes]
+        self.open_keys = frozenset(open_keys)
+        self.keys_by_hash: list[list[bytes]] = [[] for _ in range(_KEY_HASH_MASK + 1)]
+        for key in (*keys, *open_keys):
+            self.keys_by_hash[_hash_key(key, 0, len(key))].append(key)
 
     def find_key(self, data: bytes, start: int, end: int) -> bytes | None:
         """Return the key that equals `data[start:end]`, or None if its value is to be skipped."""
-        if end - start < len(self.keys_by_size):
-            keys = self.keys_by_size[end - start]
-            for key in keys:
-                if slice_equals(data, start, end, key):
-                    return key
+        keys = self.keys_by_hash[_hash_key(data, start, end)]
+        for key in keys:
+            if slice_equals(data, start, end, key):
+                return key
         return None
+
+
+def _hash_key(data: bytes, start: int, end: int) -> int:
+    return (31 * (end - start) + 7 * data[start] + data[end - 1]) & _KEY_HASH_MASK if end > start else 0
 
 
 def bencode_loads(data: bytes, key_filter: KeyFilter | None = None) -> Any:
@@ -90,7 +96,9 @@ class BencodeReader:
     """A bencode parser, which holds the data and the current read offset."""
 
     def __init__(self, data: bytes, key_filter: KeyFilter | None) -> None:
-        self.data, self.key_filter = data, key_filter
+        self.data = data  # a pointer if compiled, so the caller must keep its reference
+        self.size = len(data)
+        self.key_filter = key_filter
         self.offset = 0
 
     def read_value(self, depth: int, has_open_keys: bool) -> Any:
@@ -139,17 +147,17 @@ class BencodeReader:
     def _skip_integer(self) -> int:
         """Move past an integer, and return the offset of its digits."""
         start = self.offset + 1
-        end = find_byte(self.data, start, len(self.data), ord("e"))
-        if end < 0:
+        end = start
+        while end < self.size and self.data[end] != ord("e"):
+            end += 1
+        if end == self.size:
             raise ValueError("bencode is truncated")
         self.offset = end + 1
         return start
 
     def _peek(self) -> int:
-        if self.offset >= len(self.data):
-            raise ValueError("bencode is truncated")
-        p = self.data
-        return p[self.offset]
+        """Return the byte at the current offset, or 0 at the end, which every caller then rejects as a string."""
+        return self.data[self.offset] if self.offset < self.size else 0
 
     def _skip_end_marker(self) -> bool:
         """Move past the "e" that ends a list or dictionary; return False if there is none."""
@@ -160,9 +168,13 @@ class BencodeReader:
 
     def _read_integer(self) -> int:
         p, start = self.data, self._skip_integer()
-        if self.offset == start + 2 and ord("0") <= p[start] <= ord("9"):
-            return p[start] - ord("0")
-        return int(p[start : self.offset - 1])
+        offset, end, number = start, self.offset - 1, 0
+        while ord("0") <= p[offset] <= ord("9") and offset - start < _MAX_SMALL_INTEGER_DIGITS:
+            number = 10 * number + p[offset] - ord("0")
+            offset += 1
+        if start < offset == end:
+            return number
+        return int(p[start:end])
 
     def _read_string(self) -> bytes:
         p = self.data
@@ -171,7 +183,7 @@ class BencodeReader:
 
     def _skip_string(self) -> int:
         """Move past a string, and return the offset of its text."""
-        p, size = self.data, len(self.data)
+        p, size = self.data, self.size
         offset, length = self.offset, 0
         while offset < size and ord("0") <= p[offset] <= ord("9") and length <= size:
             length = 10 * length + p[offset] - ord("0")
