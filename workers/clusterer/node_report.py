@@ -14,6 +14,7 @@ _MAX_LISTED_SETTINGS: Final = 8
 _APPLY_ADVICE: Final = "run `sipherd cluster apply` on the node that has the right one"
 _RELOAD_ADVICE: Final = "give both the same file, and run `sipherd reload` on each"
 MAINTENANCE_FAULT: Final = NodeFault(ProblemKind.MAINTENANCE, "maintenance is on")
+_PROBLEM_KIND_BY_VALUE: Final = {kind.value: kind for kind in ProblemKind}
 
 
 class NodeReport(BaseModel):
@@ -40,9 +41,8 @@ class NodeReport(BaseModel):
                 MAINTENANCE_FAULT if text == MAINTENANCE_FAULT.text else NodeFault(ProblemKind.OTHER, text)
                 for text in self.faults
             ]
-        known_kinds = {kind.value: kind for kind in ProblemKind}
         return [
-            NodeFault(known_kinds.get(kind, ProblemKind.OTHER), text)
+            NodeFault(_PROBLEM_KIND_BY_VALUE.get(kind, ProblemKind.OTHER), text)
             for kind, text in zip(self.fault_kinds, self.faults, strict=True)
         ]
 

@@ -73,8 +73,7 @@ class ReplicationThrottle:
         if new_records or newly_applied:
             self._iteration_credit = max(self._iteration_credit - 1, 0)
             if not self._iteration_credit and self._trickle_sleep_ms:
-                # With the sender's interval, a receiver would wake just before each batch, and again for it.
-                return self._trickle_sleep_ms if new_records else MAX_SLEEP_BETWEEN_BATCHES_MS
+                return self._trickle_sleep_ms
         if self._burst_credit:
             return 0
         if new_records >= MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES:

@@ -144,14 +144,6 @@ def test_only_a_steady_trickle_of_changes_is_collected(interval_ms, is_anycast, 
     assert (set(naps), any(naps[:100])) == (sleeps_ms, False)
 
 
-def test_receiver_of_a_steady_trickle_wakes_less_often_than_its_sender():
-    pacing = ReplicationThrottle()
-    for count in range(1, 1_000):
-        pacing.on_tick(60_000 + 5 * count)
-        nap_ms = pacing.sleep_ms_before_next_batch(0, count, 0)
-    assert nap_ms > TRICKLE_SLEEP_MS
-
-
 def test_nap_duration_is_limited():
     pacing = ReplicationThrottle()
     assert (
