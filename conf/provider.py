@@ -220,7 +220,7 @@ async def call_emergency_centre(request: sipherd.Request, caller: sipherd.User, 
     request.table("spent").set(f"emergency {caller.aor}", 1, seconds=CALLBACK_SECONDS)
 
 
-@sipherd.on_event("call_ended")
+@sipherd.on_event("call_ended", profile="caller")
 async def add_to_spending(server: sipherd.Server, event: sipherd.Event) -> None:
     """Add the price of a call through `call_carrier` to what its payer has spent today."""
     cdr = event.data

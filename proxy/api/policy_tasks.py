@@ -3,14 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import orjson
 
 from proxy.api.server import PolicyBackgroundTask
 from proxy.core.context import WorkerContext
+from proxy.shm.policy_events import read_event_name
 
 TaskHandler = Callable[..., Coroutine[Any, Any, None]]
+
+
+class EventHandler:
+    """An `on_event` handler. `run` gets the decoded event and the task. `profile` is "" if it takes all events."""
+
+    def __init__(self, name: str, run: TaskHandler, profile: str) -> None:
+        self.name = name
+        self.run = run
+        self.profile = profile
+        # Every accepted event contains this, so most others need not be decoded.
+        self.profile_marker = b"[%b," % orjson.dumps(profile) if profile else b""
+
+    def accepts(self, data: dict[str, Any]) -> bool:
+        """Return True if the handler is to run for an event with these fields."""
+        for name, _ in data.get("profiles", ()):
+            if name == self.profile:
+                return True
+        return not self.profile
 
 
 class PolicyEventHandlers:
@@ -19,9 +39,9 @@ class PolicyEventHandlers:
     def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
         self._pending_on_start_handlers: Sequence[TaskHandler] = ()
-        self._handlers_by_event: Mapping[str, Sequence[TaskHandler]] = {}
+        self._handlers_by_event: Mapping[str, Sequence[EventHandler]] = {}
 
-    def set_handlers(self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[TaskHandler]]) -> None:
+    def set_handlers(self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[EventHandler]]) -> None:
         """Install a policy's `on_start` and `on_event` handlers; running ones are not stopped."""
         self._pending_on_start_handlers, self._handlers_by_event = on_start, on_event
 
@@ -38,11 +58,13 @@ class PolicyEventHandlers:
         """Start the policy's `on_event` handlers for an event. `message` is the event as JSON, in
         the format in which events are sent to the webhook.
         """
-        event = orjson.loads(message)
-        for index, handler in enumerate(self._handlers_by_event.get(event["type"], ())):
-            handler_run = PolicyEventHandlerTask(self._worker, handler.__name__)
-            # each handler may change its copy
-            handler_run.start_handler_with_argument(handler, orjson.loads(message) if index else event)
+        for handler in self._handlers_by_event.get(read_event_name(message), ()):
+            if handler.profile_marker not in message:
+                continue
+            event = orjson.loads(message)  # each handler may change its copy
+            if handler.accepts(event["data"]):
+                task = PolicyEventHandlerTask(self._worker, handler.name)
+                task.start(partial(handler.run, event))
 
 
 class PolicyEventHandlerTask(PolicyBackgroundTask):
@@ -51,10 +73,6 @@ class PolicyEventHandlerTask(PolicyBackgroundTask):
     def __init__(self, worker: WorkerContext, name: str) -> None:
         super().__init__(worker)
         self._handler_name = name
-
-    def start_handler_with_argument(self, handler: TaskHandler, argument: object) -> None:
-        """Start the coroutine `handler(server, argument)`, such as an `on_event` handler."""
-        self.start(lambda task: handler(task, argument))
 
     def extra_log_fields(self) -> dict[str, object]:
         """Return the handler's name as a context field for log lines."""

@@ -313,7 +313,10 @@ class DialogView:
             variables.pop(name, None)
         else:
             variables[name] = value
-        if len(name) > 0xFF or sum(map(len, (*variables, *variables.values()))) > MAX_DIALOG_VARIABLES_BYTES:
+        size = 0
+        for each_name, each_value in variables.items():
+            size += len(each_name) + len(each_value)
+        if len(name) > 0xFF or size > MAX_DIALOG_VARIABLES_BYTES:
             return False
         encoded = encode_pairs(list(variables.items()))
         if len(encoded) > MAX_ENCODED_DIALOG_VARIABLES_BYTES:

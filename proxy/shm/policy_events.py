@@ -1,16 +1,19 @@
-"""A bit mask in shared memory of the events for which the routing policy has handlers."""
+"""The events of a routing policy: their names, their encoding, and a shared bit mask of those that it handles."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
 
+import orjson
+
 from proxy.shm.named_integers import NamedSharedIntegers
 
+CALL_EVENT_NAMES: Final = ("call_started", "call_ended", "call_failed")
 # The events of the webhook and of `on_event`. Append only: each has a bit in the shared word.
 EVENT_NAMES: Final = (
     *("registered", "moved", "unregistered", "expired", "registration_refused"),
-    *("call_started", "call_ended", "call_failed"),
+    *CALL_EVENT_NAMES,
     *("gateway_down", "gateway_up", "banned", "node_lost", "node_back"),
 )
 POLICY_EVENT_MESSAGE_TYPE: Final = 47  # the `InternalMessage` that takes an event to a worker
@@ -18,8 +21,20 @@ POLICY_EVENT_MESSAGE_TYPE: Final = 47  # the `InternalMessage` that takes an eve
 # the 16 bits in which a job's word names the process that runs it. The top bit keeps the word from
 # being reused, because the table reuses the smallest word when it is full.
 _POLICY_EVENT_MASK_KEY: Final = b"@events"
+_NAME_OFFSET: Final = len(b'{"type":"')
 _EVENT_MASK_SHIFT: Final = 16
 _EVICTION_GUARD_BIT: Final = 1 << 62
+
+
+def encode_event_json(name: str, time_s: float, node: int, data_json: bytes) -> bytes:
+    """Return an event as the webhook and the workers get it."""
+    header = orjson.dumps({"type": name, "time": time_s, "node": node})
+    return b"".join((header[:-1], b',"data":', data_json, b"}"))
+
+
+def read_event_name(event_json: bytes) -> str:
+    """Return the name of an encoded event, without decoding the rest."""
+    return event_json[_NAME_OFFSET : event_json.index(b'"', _NAME_OFFSET)].decode()
 
 
 def publish_subscribed_event_names(shared_integers: NamedSharedIntegers, names: Iterable[str]) -> None:

@@ -186,10 +186,17 @@ class WorkerMessageBatch:
         self._process_context = process_context
         self._prefix = message_type.to_bytes(1, "little")
         self._inboxes_to_wake: dict[int, InterProcessQueue] = {}
+        self._has_draining_workers: bool | None = None  # read once per batch
 
     def add(self, call_id: bytes, payload: bytes) -> None:
         """Queue a message for the worker that owns a Call-ID."""
-        self.add_for_worker(worker_index_for_call(self._process_context, hash_call_id(call_id)), payload)
+        tables, call_id_hash = self._process_context.tables, hash_call_id(call_id)
+        if self._has_draining_workers is None:
+            self._has_draining_workers = len(tables.worker_table.draining_slots()) > 0
+        if self._has_draining_workers:
+            self.add_for_worker(worker_index_for_call(self._process_context, call_id_hash), payload)
+        else:
+            self.add_for_worker(tables.worker_by_call_id_shard.owning_worker(call_id_hash), payload)
 
     def add_for_worker(self, worker: int, payload: bytes) -> None:
         """Queue a message for the worker with this index."""
@@ -199,6 +206,7 @@ class WorkerMessageBatch:
 
     def wake_workers(self) -> None:
         """Wake the workers for which messages have been queued."""
+        self._has_draining_workers = None
         wake_inbox_owners(self._inboxes_to_wake, self._process_context.inbox_eventfds)
 
 

@@ -428,12 +428,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield f"warning: possible open relay at {location}: relay() {risk}"
     yield from caller_id_warnings(script, analysis)
     yield from unprotected_server_warnings(analysis.sources[0].tree, config)
-    needs_queue = set(script.on_event) - {"call_started", "call_ended"}
-    if needs_queue and not config.control.history_hours and not config.webhook.url:
-        names = ", ".join(sorted(needs_queue))
-        yield f"on_event() with [control] history_hours = 0 and no webhook misses {names}"
-    if {"call_started", "call_ended"} & set(script.on_event) and not config.dialog.enabled:
-        yield "on_event() without [dialog] enabled = true misses call_started and call_ended"
+    yield from _find_missed_events(script, config)
     called_names = {
         ast.unparse(call.func).rpartition(".")[2]
         for call in analysis.call_nodes
@@ -499,12 +494,30 @@ def _check_dialogs_enabled(arguments: _CallArguments, config: Config) -> str:
     return "" if config.dialog.enabled else "[dialog] is not enabled"
 
 
-def _check_dialog_profile(arguments: _CallArguments, config: Config) -> str:
-    name, dialog = _argument_to_str_or_empty(arguments.get("name")), config.dialog
+def _find_missed_events(script: RoutingScript, config: Config) -> Iterator[str]:
+    """Yield a warning for each reason why an `on_event` handler would not run with this configuration."""
+    needs_queue = set(script.on_event) - {"call_started", "call_ended"}
+    if needs_queue and not config.control.history_hours and not config.webhook.url:
+        names = ", ".join(sorted(needs_queue))
+        yield f"on_event() with [control] history_hours = 0 and no webhook misses {names}"
+    if {"call_started", "call_ended"} & set(script.on_event) and not config.dialog.enabled:
+        yield "on_event() without [dialog] enabled = true misses call_started and call_ended"
+    for profile in sorted({handler.profile for handlers in script.on_event.values() for handler in handlers}):
+        if problem := _describe_undeclared_profile(profile, config):
+            yield f"on_event() would never run, because {problem}"
+
+
+def _describe_undeclared_profile(name: str, config: Config) -> str:
+    dialog = config.dialog
     names = {*dialog.profiles, *dialog.profiles_no_value}
     if not dialog.enabled or not name or name in names or name.encode() in BUILTIN_PROFILES:
-        return _check_dialogs_enabled(arguments, config)
+        return ""
     return f"[dialog] does not declare the profile {name}{_did_you_mean(name, names)}"
+
+
+def _check_dialog_profile(arguments: _CallArguments, config: Config) -> str:
+    name = _argument_to_str_or_empty(arguments.get("name"))
+    return _describe_undeclared_profile(name, config) or _check_dialogs_enabled(arguments, config)
 
 
 def _check_dialog_profile_value(arguments: _CallArguments, config: Config) -> str:

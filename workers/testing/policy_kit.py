@@ -57,6 +57,7 @@ from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
 from proxy.shm.nonce_table import NonceTable
+from proxy.shm.policy_events import encode_event_json
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes
@@ -508,8 +509,7 @@ class PolicyKit:
     def event(self, name: str, /, **data: object) -> list[Sent]:
         """Pass an event to the policy's `on_event` handlers and return what the proxy sends."""
         self._policy_tasks.run_start_handlers()
-        fields = {"type": name, "time": self.world.worker.wall, "node": 1, "data": data}
-        self._policy_tasks.on_event(orjson.dumps(fields))
+        self._policy_tasks.on_event(encode_event_json(name, self.world.worker.wall, 1, orjson.dumps(data)))
         return self.world.collect_sent_messages()
 
     # -- results --------------------------------------------------------------------------------

@@ -30,7 +30,7 @@ from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
-from proxy.shm.policy_events import read_subscribed_event_names
+from proxy.shm.policy_events import CALL_EVENT_NAMES, encode_event_json, read_subscribed_event_names
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
@@ -76,7 +76,6 @@ NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.NODE_LOST: ("node_lost", {"peer": "user"}),
     EventKind.NODE_BACK: ("node_back", {"peer": "user"}),
 }
-_CALL_EVENTS: Final = {"call_started", "call_ended", "call_failed"}
 _CALL_STARTED_FIELDS: Final = (
     *("did", "call_id", "caller", "callee", "source", "destination", "start", "answer"),
     *("setup_time", "gateways", "number", "profiles", "variables", "billed_to"),
@@ -157,7 +156,7 @@ class WebhookOutboxWriter:
     @property
     def is_subscribed_to_call_events(self) -> bool:
         """True if the webhook or the policy subscribes to any call event."""
-        return any(map(self.is_subscribed_to_event, _CALL_EVENTS))
+        return any(map(self.is_subscribed_to_event, CALL_EVENT_NAMES))
 
     def queue_event(self, event: HistoryEvent) -> None:
         """Queue one of this node's history events for the webhook, if the webhook subscribes to that event type."""
@@ -185,7 +184,7 @@ class WebhookOutboxWriter:
 
         If an answer may not have been reported yet, a `call_started` event is queued first.
         """
-        wanted = set(filter(self.is_subscribed_to_event, _CALL_EVENTS))
+        wanted = set(filter(self.is_subscribed_to_event, CALL_EVENT_NAMES))
         reported_until_ms = self.call_answered_watermark_ms - MAX_ANSWER_DETECTION_DELAY_MS
         for call, line in zip(calls, cdr_lines, strict=True):
             answered_ms = call.answered_ms
@@ -205,8 +204,7 @@ class WebhookOutboxWriter:
     def _add_event(self, name: str, identity: bytes, at_ms: int, subject: bytes, data_json: bytes) -> None:
         """Queue an event without waking a worker. One worker gets all events of a `subject`, and so in order."""
         key = name.encode() + b"\0" + identity
-        header = orjson.dumps({"type": name, "time": ms_to_seconds(at_ms), "node": self._node_id})
-        event = b"".join((header[:-1], b',"data":', data_json, b"}"))
+        event = encode_event_json(name, ms_to_seconds(at_ms), self._node_id, data_json)
         if self.outbox is not None and self._does_webhook_want_event(name):
             self.outbox.add(blake2b(key, digest_size=EVENT_ID_BYTES // 2).hexdigest().encode(), event)
         if name in self._events_handled_by_policy and key not in self._events_sent_to_policy:

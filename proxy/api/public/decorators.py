@@ -25,7 +25,7 @@ from proxy.api.public.values import Branch
 from proxy.features.auth.user_settings import SETTINGS_MODEL_LIST_GLOBAL_NAME, SettingsSchema
 from proxy.features.tasks.task import TASK_LIST_GLOBAL_NAME, Parameters, Result, Task
 from proxy.limits.bounds import MAX_POLICY_LOOKUP_SECONDS
-from proxy.shm.policy_events import EVENT_NAMES
+from proxy.shm.policy_events import CALL_EVENT_NAMES, EVENT_NAMES
 
 MAX_JOB_INTERVAL_S: Final = 2_592_000  # longest interval of a periodic job: 30 days
 # the name of the list in a module's namespace
@@ -227,7 +227,7 @@ def on_start(handler: TaskHandler) -> TaskHandler:
     return _register_handler("on_start", handler)
 
 
-def on_event(*names: str) -> Callable[[EventHandler], EventHandler]:
+def on_event(*names: str, profile: str = "") -> Callable[[EventHandler], EventHandler]:
     """Register `async def handler(server, event)` for events of this node. No webhook is needed.
 
     One worker gets each event. An event is lost if that worker crashes or is overloaded, so use
@@ -235,10 +235,11 @@ def on_event(*names: str) -> Callable[[EventHandler], EventHandler]:
 
     Args:
         names: The event types of docs/webhook.md, such as "registered" or "call_ended".
+        profile: Run the handler only for calls in this dialog profile. The events of other calls then cost much less.
 
     Raises:
         TypeError: The handler is not an `async def` with two parameters.
-        ValueError: A name is unknown, or none is given.
+        ValueError: A name is unknown, none is given, or `profile` is given for an event that is not about a call.
 
     Example:
         @sipherd.on_event("registered")
@@ -247,7 +248,9 @@ def on_event(*names: str) -> Callable[[EventHandler], EventHandler]:
     """
     if not names or not all(name in EVENT_NAMES for name in names):
         raise ValueError(f"on_event() takes one or more of these names: {', '.join(EVENT_NAMES)}")
-    return lambda handler: _register_handler("on_event", handler, names)
+    if profile and not set(names) <= set(CALL_EVENT_NAMES):
+        raise ValueError(f"on_event() takes a profile only with these names: {', '.join(CALL_EVENT_NAMES)}")
+    return lambda handler: _register_handler("on_event", handler, names, {"profile": profile})
 
 
 def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandler]:

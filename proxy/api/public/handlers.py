@@ -7,6 +7,7 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
+from proxy.api.policy_tasks import EventHandler
 from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import ANY_METHOD, CatchAllRequestDispatcher, HandlerDispatcher, InitialRequestHandler
 from proxy.api.public.records import Event
@@ -65,11 +66,12 @@ class PolicyHandlers:
             item.options["schedule"](_wrap_requestless_handler(item.function))
             for item in self._registered_handlers_of_kind("every")
         ]
-        self.on_event: dict[str, list[Callable[..., Any]]] = {}
+        self.on_event: dict[str, list[EventHandler]] = {}
         for item in self._registered_handlers_of_kind("on_event"):
+            run = partial(_call_on_event, item.function)
+            handler = EventHandler(item.function.__name__, run, item.options["profile"])
             for name in item.methods_or_events:
-                task = _wrap_requestless_handler(item.function, _build_event_arguments)
-                self.on_event.setdefault(name, []).append(task)
+                self.on_event.setdefault(name, []).append(handler)
 
     def _registered_handlers_of_kind(self, kind: str) -> list[HandlerRegistration]:
         return [registration for registration in self.registered_handlers if registration.decorator_name == kind]
@@ -131,5 +133,6 @@ def _decode_password_arguments(username: bytes, realm: bytes) -> tuple[str, str]
     return decode_text(username), decode_text(realm)
 
 
-def _build_event_arguments(fields: dict[str, Any]) -> tuple[Event]:
-    return (Event(fields["type"], fields["time"], fields["node"], fields["data"]),)
+def _call_on_event(handler: Callable[..., Any], fields: dict[str, Any], runner: Any) -> Any:
+    event = Event(fields["type"], fields["time"], fields["node"], fields["data"])
+    return handler(create_public_server_api(runner), event)

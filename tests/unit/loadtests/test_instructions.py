@@ -32,7 +32,7 @@ INSTRUCTION_LIMITS = {
     "call@2": 131_700,
     "between": 496_100,
     "provider-carrier": 345_000,
-    "service-carrier": 636_000,
+    "service-carrier": 630_000,
     "tcp-call": 188_700,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
@@ -43,8 +43,8 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "tracked": 170_100,
         "hidden": 397_000,
         "provider-phone": 311_600,
-        "service-phone": 496_000,
-        "media": 769_000,
+        "service-phone": 454_000,
+        "media": 742_500,
         "trunk": 296_200,
         "tcp-refresh": 32_600,
     }

@@ -46,6 +46,15 @@ def test_error_is_reported_with_its_line(tmp_path, statement, message):
     assert [finding for finding in reported if finding.startswith("4: ") and message in finding], reported
 
 
+@pytest.mark.parametrize(("profile", "is_reported"), [("caller", False), ("gateway", False), ("callers", True)])
+def test_event_handler_for_an_undeclared_profile_is_reported(tmp_path, profile, is_reported):
+    source = f"@sipherd.on_event('call_ended', profile={profile!r})\nasync def bill(server, event): ...\n"
+    config = Config.model_validate({"dialog": {"enabled": True, "profiles": ["caller"]}})
+    path = write_policy(tmp_path, source + invite_handler("pass"))
+    reported = list(script_config_warnings(load_policy(path), path, config))
+    assert any("would never run" in finding for finding in reported) == is_reported, reported
+
+
 def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
     source = """
         @sipherd.on_reply

@@ -207,6 +207,7 @@ def test_forwarded_call_enters_the_invite_handler_as_a_call_of_the_forwarder(tmp
         (TO_PHONES.replace("INVITE", "invite"), r"routing.py:2: .*upper case"),
         (TO_PHONES.replace("INVITE", "ACK"), r"routing.py:2: .*ACK never reaches"),
         ("sipherd.on_event('hangup')", r"routing.py:2: .*call_ended"),
+        ("sipherd.on_event('moved', profile='caller')", r"routing.py:2: .*takes a profile only"),
         ("import json\njson.loads('{')", r"routing.py:3: .*JSONDecodeError"),
         (TO_PHONES + "def on_reply(request, reply): ...", "on_reply needs the decorator"),
         (TO_PHONES + "async def on_request(request): ...", "on_request needs the decorator"),

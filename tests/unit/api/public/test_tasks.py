@@ -169,6 +169,31 @@ def test_now_follows_the_clock_of_the_kit(tmp_path: Path) -> None:
     assert respond(kit) == "200 2030-03-31 03:00 01:00 1"
 
 
+@pytest.mark.parametrize(
+    ("data", "runs"),
+    [
+        ({"profiles": [["gateway", "north"], ["answer", "bob"]]}, 1),
+        ({"profiles": [["answer", ""]]}, 1),
+        ({"profiles": [["gateway", "answer"], ["answered", "bob"]]}, 0),
+        ({"profiles": [], "inferred": ["answer", "end"]}, 0),
+        ({"caller": '["answer",'}, 0),
+    ],
+)
+def test_event_handler_with_a_profile_runs_only_for_its_calls(tmp_path: Path, data, runs) -> None:
+    handlers = """
+@sipherd.on_event("call_ended", profile="answer")
+async def some(server, event):
+    server.count("some")
+
+@sipherd.on_event("call_ended")
+async def each(server, event):
+    server.count("each")
+"""
+    kit = PolicyKit(write_policy(tmp_path, "pass", handlers))
+    kit.event("call_ended", **data)
+    assert (kit.count("policy:some"), kit.count("policy:each")) == (runs, 1)
+
+
 def test_event_handler_works_through_a_long_list(tmp_path: Path) -> None:
     handler = """
 @sipherd.on_event("registered")
