@@ -82,12 +82,6 @@ KNOWN_FAILURES = (
         "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
     ),
     KnownFailure(
-        {350686: 1},
-        "nodes",
-        "CDRs conflict",
-        "in an anycast split, a carrier's 407 reaches the caller, and gets a CDR beside that of the next INVITE",
-    ),
-    KnownFailure(
         {7000138: 1, 7000300: 1},
         "nodes --faults=links",
         "no node serves",

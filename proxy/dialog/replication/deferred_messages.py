@@ -32,6 +32,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from proxy.dialog.billing.answering_gateway import with_answering_gateway_last
 from proxy.dialog.billing.call_end import CallEnd, observe_end
 from proxy.dialog.billing.clock_steps import decode_clock_step, encode_clock_step, read_system_clock_jump_ms
 from proxy.dialog.dialog import Dialog, make_dialog
@@ -298,7 +299,7 @@ def _copy_updated_for_late_message(dialog: Dialog, unmatched: MessageAwaitingDia
         draft = _copy_updated_for_ack_or_bye(store, unmatched, payload)
     if draft is None:
         return None
-    updated = bytes(draft)
+    updated = with_answering_gateway_last(bytes(draft))
     for name, time_offset in (
         (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, layout.ANSWERED_MS_OFFSET),
         (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, layout.ENDED_MS_OFFSET),
@@ -336,14 +337,14 @@ def _copy_with_callee_address(
     """Return a copy of the dialog record `payload` that has the callee's address, Contact and route set.
 
     These values are in `address`, and come from the callee's 2xx, which `answer` describes. Return
-    None if the call has ended or the callee's leg already has an address. The leg is marked as
-    answered only later, when the ACK is applied.
+    None if the call has ended without this answer, or the callee's leg already has an address. The leg
+    is marked as answered only when the ACK is applied.
     """
     call = DialogView(dialog_key(answer.call_id, answer.caller_tag), payload)
     callee = call.find_party(answer.callee_tag)
     if callee is None and len(call.callees) < MAX_DIALOG_LEGS:
         callee = call.add_callee(answer.callee_tag)
-    if callee is None or callee.address or not call.is_live:
+    if callee is None or callee.address or not (call.is_live or callee.answered_at_ms):
         return None
     callee.address, callee.nat_address, callee.contact, callee.route_set = address
     callee.socket = callee.socket or call.caller.socket
@@ -422,11 +423,14 @@ def _proves_ended_call_was_answered(payload: bytes, unmatched: MessageAwaitingDi
     """
     if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
+    is_ack = unmatched.dialog_event == DialogEvent.ACK
     if get_u64(payload, layout.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
-        return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
+        return is_ack and _is_message_older_than(
             unmatched, payload, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         )
-    return is_answer_or_hang_up_inferred(payload)
+    # The failure of another branch ends nothing for a caller that has already acknowledged a 2xx.
+    is_older = _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    return is_answer_or_hang_up_inferred(payload) or (is_ack and is_older)
 
 
 def _copy_with_leg_marked_answered(

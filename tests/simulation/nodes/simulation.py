@@ -45,7 +45,7 @@ CALL_LEAD_S: Final = 8.0  # calls begin up to this long before a fault, so that 
 SETTLE_S: Final = 8.0  # the nodes must be idle for this long, so that every CDR is written
 LATE_CDR_S: Final = 45.0  # a CDR waits while the server's BYE has no response
 MAX_WAIT_S: Final = 150.0  # after the last fault
-LOST_CANCEL_S: Final = 180.0  # a call whose CANCEL an outage has swallowed rings until Timer C, as on a single node
+LOST_CANCEL_S: Final = 180.0  # Timer C ends a call whose CANCEL or final response an outage has swallowed
 UNREPLICATED_S: Final = 2 * MAX_REPLICATION_DELAY_S
 
 
@@ -143,7 +143,7 @@ class Simulation:
                 self._run_fault(name)
             self._wait_until_idle()
             if self.audit_calls(self.read_cdrs()).is_any_cdr_missing:
-                self._wait(LATE_CDR_S)
+                self._wait(LATE_CDR_S + LOST_CANCEL_S * bool(self.faults.outages))
             self._trace_cdrs()
             result = self.audit_calls(self.read_cdrs())
             violations, excused = apply_excuses([*self._audit_nodes(), *self._audit_pair()], self._list_excuses())

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.forwarding import MEDIA_RELAY_ROUTE_PARAM
 from proxy.core.hooks import Feature
-from proxy.core.reject_reasons import gateway_cdr_fields
+from proxy.core.reject_reasons import CHALLENGE_STATUSES, gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.dialog import infer_answer
@@ -104,7 +104,9 @@ class UnreplicatedDialogFilter(Feature):
         if message.cseq_method == "INVITE" and message.status < 300:
             is_dropped = not has_record and has_sdp_of_anchored_call(self.worker, message)
         elif message.cseq_method == "INVITE":
-            may_wait = not (source.transport or self.dialog_store.rules.is_anycast_cluster)
+            # With anycast, the retransmissions may never reach the peer. But a caller cannot use a trunk's challenge.
+            is_worth_waiting = message.status in CHALLENGE_STATUSES or not self.dialog_store.rules.is_anycast_cluster
+            may_wait = is_worth_waiting and not source.transport
             is_handled = not self.cancelled_calls.contains(call, now)
             is_dropped = (
                 may_wait and is_handled and self.messages_awaiting_replication.must_wait_for_record(message, now)
