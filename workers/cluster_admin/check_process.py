@@ -32,7 +32,12 @@ def _check(path: Path, prefix: str, moved: list[str], running_text: str) -> Resp
     for moved_path in moved:
         staged_text = staged_text.replace(moved_path, prefix + moved_path)
     as_given, as_staged = (list_restart_settings(json.loads(text), config) for text in (running_text, staged_text))
-    return Response(restart_settings=[name for name in as_given if name in as_staged])
+    restart_settings = [name for name in as_given if name in as_staged]
+    if "[cluster] provisioned" not in restart_settings:
+        return Response(restart_settings=restart_settings)
+    from workers.provisioning.replicated_tables import describe_missing_tables  # imports SQLAlchemy
+
+    return Response(errors=describe_missing_tables(config), restart_settings=restart_settings)
 
 
 if __name__ == "__main__":

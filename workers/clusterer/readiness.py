@@ -31,6 +31,7 @@ from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import (
     STATUS_KEY_FOR_COMPARED_ROWS,
+    STATUS_KEY_FOR_DIFFERENT_TABLE_LIST,
     STATUS_KEY_FOR_POLICY_TABLES,
     UNCOMPARED_ROWS_TEXT,
     list_health_problems,
@@ -153,7 +154,7 @@ class FailoverReadiness:
             fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
         addresses = [tag.address for tag in config.cluster.tags.values() if tag.address]
         runs_vrrp = bool(addresses) and keepalived.is_vrrp_running()
-        faults = [NodeFault(ProblemKind.IMPAIRED, text) for text in self._find_local_faults()]
+        faults = list(self._find_local_faults())
         if self._lease_keeper is not None:
             faults += find_lease_faults(self._lease_keeper, now)
         if runs_vrrp and not faults and keepalived.is_marked_as_failed():
@@ -178,16 +179,19 @@ class FailoverReadiness:
             fault_kinds=[fault.kind for fault in faults],
         )
 
-    def _find_local_faults(self) -> Iterator[str]:
+    def _find_local_faults(self) -> Iterator[NodeFault]:
         tables, config = self._context.tables, self._context.config
         storage = orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
         if storage.get("away"):
-            yield "no database is reachable"
+            yield NodeFault(ProblemKind.IMPAIRED, "no database is reachable")
         problems = dict(list_health_problems(storage, tables.periodic_task_runs))
-        yield from problems.values()
-        yield from storage.get(STATUS_KEY_FOR_POLICY_TABLES, ())
+        for name, text in problems.items():
+            # Only the peer's restart ends this difference, so `cluster apply --restart` must be able to pass it.
+            is_difference = name == "provisioning" and storage.get(STATUS_KEY_FOR_DIFFERENT_TABLE_LIST)
+            yield NodeFault(ProblemKind.DIFFERENCE if is_difference else ProblemKind.IMPAIRED, text)
+        yield from (NodeFault(ProblemKind.IMPAIRED, text) for text in storage.get(STATUS_KEY_FOR_POLICY_TABLES, ()))
         if config.cluster.provisioned and not (storage.get(STATUS_KEY_FOR_COMPARED_ROWS) or "provisioning" in problems):
-            yield UNCOMPARED_ROWS_TEXT
+            yield NodeFault(ProblemKind.IMPAIRED, UNCOMPARED_ROWS_TEXT)
 
     def _find_peer_problems(
         self, cluster: Cluster, link_faults: dict[int, str], now: int

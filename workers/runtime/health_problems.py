@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 STATUS_KEY_FOR_HEALTH_PROBLEMS: Final = "impairments"
 # in the storage process's status: False until this node has been seen to have all provisioned rows of a peer
 STATUS_KEY_FOR_COMPARED_ROWS: Final = "rows_compared"
+# in the storage process's status: True if only a peer's `[cluster] provisioned` keeps rows from being replicated
+STATUS_KEY_FOR_DIFFERENT_TABLE_LIST: Final = "table_list_differs"
 # in the storage process's status: what the policy needs and the database lacks; it affects only failover readiness
 STATUS_KEY_FOR_POLICY_TABLES: Final = "policy_tables"
 UNCOMPARED_ROWS_TEXT: Final = "the provisioned rows have not been compared with a peer's yet"

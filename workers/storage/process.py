@@ -40,6 +40,7 @@ from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.health_problems import (
     STATUS_KEY_FOR_COMPARED_ROWS,
+    STATUS_KEY_FOR_DIFFERENT_TABLE_LIST,
     STATUS_KEY_FOR_HEALTH_PROBLEMS,
     STATUS_KEY_FOR_POLICY_TABLES,
 )
@@ -557,6 +558,7 @@ class StorageProcess:
                         self.database_set.tombstone_purge_cutoff_by_table(int(time.time()))
                     ),
                     STATUS_KEY_FOR_COMPARED_ROWS: self.provisioning_replicator.has_compared_rows,
+                    STATUS_KEY_FOR_DIFFERENT_TABLE_LIST: self.provisioning_replicator.is_table_list_different,
                     STATUS_KEY_FOR_POLICY_TABLES: self.policy_table_checker.problems,
                     "databases": self.database_set.status_per_database(),
                     STATUS_KEY_FOR_HEALTH_PROBLEMS: self._describe_health_problems(),

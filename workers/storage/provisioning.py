@@ -50,6 +50,7 @@ _PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
 _RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
+_DIFFERENT_TABLE_LIST_TEXT: Final = "has a different [cluster] provisioned"
 BROADCAST_NODE_ID: Final = 0
 LOCAL_CHANGE_NOTICE: Final = 0  # in place of a peer's ID: a request waits until the peers have its rows
 # Every batch from a peer changes the database, so each scan would find the tables worth reading.
@@ -102,6 +103,12 @@ class ProvisioningReplicator:
     def describe_failure(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if replication works."""
         return next((each.failure_reason for each in self._sync_threads if each.failure_reason), "")
+
+    @property
+    def is_table_list_different(self) -> bool:
+        """True if the only failure is a peer with another `[cluster] provisioned`, as during a rolling restart."""
+        failing = [each for each in self._sync_threads if each.failure_reason]
+        return bool(failing) and all(each.is_table_list_different for each in failing)
 
     @property
     def has_compared_rows(self) -> bool:
@@ -191,6 +198,11 @@ class ProvisioningSyncThread:
         self.copies_routes_until = 0.0  # the main loop reads it
         self._last_error = ""  # what has interrupted replication since it last caught up
 
+    @property
+    def is_table_list_different(self) -> bool:
+        """True if replication fails because a peer replicates other tables."""
+        return self.failure_reason.endswith(_DIFFERENT_TABLE_LIST_TEXT)
+
     def run(self) -> None:
         """Run the replication loop for the lifetime of the process, whatever error occurs.
 
@@ -237,7 +249,7 @@ class ProvisioningSyncThread:
         for reason in self._row_replication_state.replication_errors.values():
             return reason
         for node in self._peers_with_different_table_list:
-            return f"node {node} has a different [cluster] provisioned"
+            return f"node {node} {_DIFFERENT_TABLE_LIST_TEXT}"
         if all(
             root == self._row_replication_state.record_index.overall_checksum
             for root in self._data_hash_by_peer.values()

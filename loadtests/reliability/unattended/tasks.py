@@ -13,6 +13,9 @@ from loadtests.reliability.unattended.pair import MachinePair
 _PAGE: Final = "everyday-tasks.md"
 _MOVE_S: Final = 5.0
 _SWITCHOVER_S: Final = 15.0  # the command's start, its checks, and the move of the calls
+_CREATE_TABLE: Final = """import sqlite3
+sqlite3.connect("/var/lib/sipherd/sipherd.db").execute("CREATE TABLE IF NOT EXISTS routes (prefix TEXT PRIMARY KEY)")
+"""
 _NEW_CERTIFICATE: Final = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90 -subj /CN=example.com "
     "-keyout tls.key -out tls.crt"
@@ -76,9 +79,12 @@ class EverydayTasks:
             raise ServerFailed("--undo has not gone back one version")
 
     def apply_with_restart(self) -> None:
-        """Change a setting that needs a restart of both nodes."""
+        """Change settings that need a restart of both nodes. One of them keeps the nodes apart until both have it."""
         standby = self._pair.standby
         standby.run("printf '\\n[metrics]\\nlisten = \"127.0.0.1:9090\"\\n' >>/etc/sipherd/sipherd.toml")
+        for machine in self._pair.machines.values():
+            machine.run("runuser -u sipherd -- python3", _CREATE_TABLE)
+        standby.run("""sed -i 's/^provisioned = true/provisioned = ["+routes"]/' /etc/sipherd/sipherd.toml""")
         began_at = time.monotonic()
         standby.run("sipherd cluster apply --restart")
         self._pair.silent_periods.append((began_at, time.monotonic() + _MOVE_S))

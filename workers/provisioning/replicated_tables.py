@@ -1,0 +1,23 @@
+"""Checks that a node has the operator's own tables of `[cluster] provisioned`, before it is restarted for them."""
+
+from __future__ import annotations
+
+from sqlalchemy import inspect
+
+from proxy.errors import SipherdError
+from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES, DIALPLAN_TABLE, list_replicated_tables
+from workers.settings.sections import Config
+from workers.storage.setup import open_database, report_database_errors
+
+
+def describe_missing_tables(config: Config) -> list[str]:
+    """Return an error for each table that the node's database lacks, or for a database that cannot be read."""
+    names = set(list_replicated_tables(config.cluster.provisioned)) - {*DEFAULT_REPLICATED_TABLES, DIALPLAN_TABLE}
+    if not (names and config.storage.sql_urls):
+        return []
+    try:
+        with open_database(config.storage.sql_urls[0]) as engine, report_database_errors(engine):
+            missing = [name for name in sorted(names) if not inspect(engine).has_table(name)]
+    except SipherdError as error:
+        return [str(error)]
+    return [f"its database lacks the table {name} of [cluster] provisioned: create it first" for name in missing]
