@@ -27,8 +27,8 @@ from workers.backup.directory_scan import CDR_COPIES_NOTE, RUNTIME_DIR_NOTE, STA
 from workers.backup.libraries import find_library_directory, pack_libraries
 from workers.backup.service_files import find_service_files
 from workers.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
+from workers.cluster_admin.history import load_usable_config
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
-from workers.settings.file import load_config
 from workers.settings.node_secret import LEGACY_SECRET_FILE
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
@@ -54,11 +54,14 @@ class _Snapshot:
         self.sources: list[Path] = []
         self._scan = DirectoryScan(config)
 
-    def take(self, extra_files: Iterable[Path]) -> None:
-        """Copy everything that belongs in the archive."""
+    def take(self, extra_files: Iterable[Path], config_content: bytes | None) -> None:
+        """Copy everything that belongs in the archive. `config_content` replaces an invalid configuration file."""
         config, runtime_dir = self._config, self._config.node.runtime_dir
         databases = list_sqlite_files(config)
-        self._add("config", config.path.name, config.path)
+        if config_content is None:
+            self._add("config", config.path.name, config.path)
+        else:
+            self._add("config", config.path.name, config.path, lambda _, target: target.write_bytes(config_content))
         for name, path in find_config_files(config, extra_files, self._scan).items():
             if path not in databases:
                 self._add("file", name, path, copy_sqlite_database if is_sqlite_database(path) else shutil.copyfile)
@@ -121,7 +124,7 @@ class _Snapshot:
 
 def create_backup(config_path: Path, archive: Path, extra_files: Iterable[Path] = ()) -> list[str]:
     """Write a backup and return the lines of a report. An earlier archive is replaced only by a complete one."""
-    config = load_config(Path(os.path.abspath(config_path)), NeededSecrets.NONE)
+    config, stored_content = load_usable_config(Path(os.path.abspath(config_path)), NeededSecrets.NONE)
     if not archive.parent.is_dir():
         raise SipherdError(f"the directory {archive.parent} does not exist")
     if archive.exists() and not archive.is_file():
@@ -130,7 +133,7 @@ def create_backup(config_path: Path, archive: Path, extra_files: Iterable[Path] 
         raise SipherdError(f"{config.node.runtime_dir} does not exist, so this node has never run")
     with TemporaryDirectory(prefix=STAGING_PREFIX, dir=archive.parent) as directory:
         snapshot, unfinished = _Snapshot(config, Path(directory)), Path(directory, "archive")
-        snapshot.take([*extra_files, *find_service_files(config, SystemdUnits())])
+        snapshot.take([*extra_files, *find_service_files(config, SystemdUnits())], stored_content)
         if archive.exists() and archive.stat().st_size and any(map(archive.samefile, snapshot.sources)):
             raise SipherdError(f"{archive} is one of the node's own files: choose another name for the archive")
         write_archive(unfinished, snapshot.manifest, snapshot.copies)

@@ -43,10 +43,10 @@ def parse_month_ms(text: str) -> tuple[int, int]:
 
 
 def _load_config(config: Path) -> Config:
-    from workers.settings.file import load_config
+    from workers.cluster_admin.history import load_usable_config
     from workers.settings.secret_values import NeededSecrets
 
-    return load_config(config, NeededSecrets.NONE)
+    return load_usable_config(config, NeededSecrets.NONE).config
 
 
 @register_subcommand(

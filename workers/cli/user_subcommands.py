@@ -33,7 +33,7 @@ def list_users(as_json: bool, config: Path) -> None:
     """List the users, one per line. Suspended ones are marked."""
     from workers.storage.subscribers import list_subscribers
 
-    url = first_sql_url(load_database_config(config))
+    url = first_sql_url(load_config_with_sql(config))
     suspended = set(list_subscribers(url, only_suspended=True))
     if as_json:
         print_json([{"user": user, "suspended": user in suspended} for user in list_subscribers(url)])
@@ -197,8 +197,11 @@ def load_database_config(config: Path) -> Config:
 
 
 def load_config_with_sql(config: Path) -> Config:
-    """Load the configuration, and raise SipherdError if it has no SQL database."""
-    settings = load_database_config(config)
+    """Load the configuration, or the last applied one if it is invalid. Raise SipherdError without an SQL database."""
+    from workers.cluster_admin.history import load_usable_config
+    from workers.settings.secret_values import NeededSecrets
+
+    settings = load_usable_config(config, NeededSecrets.DATABASES).config
     first_sql_url(settings)
     return settings
 

@@ -462,9 +462,9 @@ def _load_own_config(options: ApplyOptions) -> Config:
     try:
         config = load_config(options.config, NeededSecrets.NONE)
     except ConfigError as error:
-        if options.needs_valid_config or (stored := load_stored_config(options.config)) is None:
+        if options.needs_valid_config or (stored := load_stored_config(options.config, NeededSecrets.NONE)) is None:
             raise ConfigError([*error.errors, "Nothing has changed."]) from None
-        return stored
+        return stored.config
     require_shared_config(config)
     return config
 

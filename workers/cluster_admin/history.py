@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from proxy.errors import ConfigError
+from proxy.errors import ConfigError, SipherdError
 from workers.cluster_admin.file_sets import list_shared_files
 from workers.cluster_admin.node_files import NodeFiles
 from workers.cluster_admin.versions import Version, list_changed
@@ -32,7 +33,27 @@ def store_first_version(path: Path) -> None:
             files.record_version(list_shared_files(config), config.node.id, find_operator_name())
 
 
-def load_stored_config(path: Path) -> Config | None:
+class UsableConfig(NamedTuple):
+    """A valid configuration. `stored_content` is None if it is that of the file, and otherwise a version's text."""
+
+    config: Config
+    stored_content: bytes | None
+
+
+def load_usable_config(path: Path, secrets: NeededSecrets) -> UsableConfig:
+    """Return the configuration. If an unfinished edit has made it invalid, warn and return that of the last version."""
+    try:
+        return UsableConfig(load_config(path, secrets), None)
+    except ConfigError as error:
+        with suppress(SipherdError, OSError):  # only root can read the versions
+            if (stored := load_stored_config(path, secrets)) is not None:
+                reason = error.errors[0].removesuffix(".")
+                print(f"sipherd: warning: {reason}. The last applied version is used instead.", file=sys.stderr)
+                return stored
+        raise
+
+
+def load_stored_config(path: Path, secrets: NeededSecrets) -> UsableConfig | None:
     """Return the configuration of the last version; None if there is no valid one."""
     files = NodeFiles(path.absolute().parent, runtime_dir(path))
     log = files.read_state().log
@@ -42,7 +63,7 @@ def load_stored_config(path: Path) -> Config | None:
         entry = entries.get(entry.target)
     for content in files.read_contents([entry.digest] if entry else []).values():
         with suppress(ConfigError, UnicodeDecodeError):
-            return load_config(path, NeededSecrets.NONE, decode_text_file(content))
+            return UsableConfig(load_config(path, secrets, decode_text_file(content)), content)
     return None
 
 
