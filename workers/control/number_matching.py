@@ -33,6 +33,23 @@ def is_spaced_term(words: Sequence[object]) -> bool:
     return len(words) > 1 and _PHONE_NUMBER_PATTERN.fullmatch(text.removeprefix("node ")) is not None
 
 
+def list_dialled_forms(user_at_domain: bytes) -> list[bytes]:
+    """Return how an E.164 number is dialled at home and from abroad, as in 030555100 and 004930555100."""
+    import phonenumbers  # only a search needs its data
+
+    digits = normalize_search_term(user_at_domain)
+    if not digits.isdigit():
+        return []
+    try:
+        number = phonenumbers.parse(f"+{digits.decode()}")
+    except phonenumbers.NumberParseException:
+        return []
+    if not (user_at_domain.startswith(b"+") or phonenumbers.is_valid_number(number)):
+        return []
+    national = phonenumbers.format_number(number, phonenumbers.PhoneNumberFormat.NATIONAL)
+    return [re.sub(r"\D", "", national).encode(), b"00" + digits]
+
+
 def matches_phone_number(user_at_domain: bytes, phone_number: str) -> bool:
     """Return True if the user part of `user_at_domain` matches `phone_number`."""
     user = normalize_search_term(user_at_domain)

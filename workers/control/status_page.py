@@ -294,7 +294,7 @@ class StatusPage:
         is_phone = not (gateway or ladder or any(bytes_to_json_safe_str(item.call_id) == subject for item in events))
         notice = "<p>No phone is registered under this name.</p>" if is_phone else ""
         oldest_ms = self._event_history.oldest_event_ms()
-        event_rows = [self._event_row(item, subject.encode()) for item in events]
+        event_rows = [self._event_row(item, term) for item, term in events.items()]
         return "".join(
             [
                 self._render_gateways(gateway) or f"<h2>{escape_html(phone.get('AOR', subject))}</h2>",

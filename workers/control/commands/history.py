@@ -40,6 +40,7 @@ from workers.control.event_text import (
 from workers.control.number_matching import (
     MIN_DIGITS_FOR_SUFFIX_MATCH,
     is_spaced_term,
+    list_dialled_forms,
     matches_phone_number,
     normalize_phone_number,
 )
@@ -120,10 +121,10 @@ class HistoryCommands(GatewayTableCommands):
         names = self.resolve_search_term(about)
         search_key = names[0] if len(names) == 1 else about.strip().encode()
         remedies = {}
-        for event in self.find_events(history, search_key, max(1, min(count, MAX_LISTED_EVENTS))):
+        for event, term in self.find_events(history, search_key, max(1, min(count, MAX_LISTED_EVENTS))).items():
             row = {
                 "time": _format_timestamp_ms(event.last_occurrence_ms),
-                "event": describe_history_event(history, event, search_key),
+                "event": describe_history_event(history, event, term),
                 "cause": bytes_to_json_safe_str(event.cause),
             }
             if remedy := causes.remedy_for(event.cause):
@@ -230,22 +231,23 @@ class HistoryCommands(GatewayTableCommands):
                     "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
                 }
 
-    def find_events(self, history: CallAndRegistrationHistory, term: bytes, count: int) -> list[HistoryEvent]:
-        """Return the newest events for a search term. A gateway's include the calls to it and from its address."""
-        events = history.search(term, count)
-        gateway = self.find_gateway(bytes_to_json_safe_str(term))
-        if gateway is None:
-            return events
-        uri = parse_uri(gateway.uri.encode())
-        events += history.calls_to_gateway(term, count)
-        events += history.search(b"%b:%d" % (uri.host, uri.port or SIP_PORT), count)
-        return sorted(dict.fromkeys(events), key=lambda event: -event.last_occurrence_ms)[:count]
+    def find_events(self, history: CallAndRegistrationHistory, term: bytes, count: int) -> dict[HistoryEvent, bytes]:
+        """Return the newest events for a search term, each with the notation of the term that it has.
+
+        A gateway's include the calls to it and from its address.
+        """
+        found = {event: each for each in (*list_dialled_forms(term), term) for event in history.search(each, count)}
+        if (gateway := self.find_gateway(bytes_to_json_safe_str(term))) is not None:
+            uri = parse_uri(gateway.uri.encode())
+            found |= dict.fromkeys(history.calls_to_gateway(term, count), term)
+            found |= dict.fromkeys(history.search(b"%b:%d" % (uri.host, uri.port or SIP_PORT), count), term)
+        return dict(sorted(found.items(), key=lambda item: -item[0].last_occurrence_ms)[:count])
 
     def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and phone numbers that match an operator's search term; there may be none or several."""
         history, text = self.open_event_history(), search_term.strip()
         digits = normalize_phone_number(text)
-        if not digits or self.find_gateway(text) or history.search(text.encode(), 1):
+        if not digits or self.find_gateway(text) or (history.search(text.encode(), 1) and text[0] != "0"):
             return [text.encode()] if text else []
         names = [
             key for key, payload in self._registrations_matching(digits) if decode_bindings_without_tombstones(payload)
@@ -255,7 +257,8 @@ class HistoryCommands(GatewayTableCommands):
             for item in history.phone_numbers_ending_with(digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode())
             if matches_phone_number(item, digits)
         ]
-        return list({normalize_search_term(name): name for name in names}.values())
+        names = _select_best_matches(names, digits)
+        return [text.encode()] if len(names) != 1 and history.search(text.encode(), 1) else names
 
     def _registrations_matching(self, digits: str) -> Iterator[tuple[bytes, bytes]]:
         for key, payload in self._scan_records(self._process_context.tables.location):
@@ -283,6 +286,15 @@ class HistoryCommands(GatewayTableCommands):
             return CallAndRegistrationHistory.open_shared(str(path))
         except ShmError as error:
             raise CommandError(NOT_FOUND, f"The history cannot be read: {error}") from None
+
+
+def _select_best_matches(names: list[bytes], digits: str) -> list[bytes]:
+    """Return one name per number. If some have all the digits of a search, leave out those with only the last ones."""
+    name_by_number = {normalize_search_term(name): name for name in names}
+    dialled_forms = {form for name in names for form in list_dialled_forms(name)}
+    numbers = [number for number in name_by_number if number not in dialled_forms]
+    complete = [number for number in numbers if number.endswith(digits.encode())]
+    return [name_by_number[number] for number in complete or numbers]
 
 
 def _phone_state_after(event: HistoryEvent) -> str:

@@ -140,7 +140,16 @@ def test_exact_number_match_excludes_similar_numbers(context, timekeeper):
         return len(result["events"]), len(result.get("perhaps", []))
 
     queries = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
-    assert [match_counts(query) for query in queries] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
+    assert [match_counts(query) for query in queries] == [(1, 0), (1, 0), (1, 0), (0, 0), (0, 3)]
+
+
+@pytest.mark.parametrize("query", ["+44 20 7946 0100", "020 7946 0100", "02079460100", "442079460100", "+442079460100"])
+def test_number_is_found_however_its_callers_have_dialled_it(context, timekeeper, query):
+    dialled = ("+442079460100", "02079460100", "00442079460100", "79460100", "+442079460101")
+    for number, name in enumerate(dialled):
+        timekeeper.record_event(CALL._replace(user=f"{name}@a.example".encode(), call_id=b"%d@x" % number))
+    result = CommandRegistry(context).call("history", [query])
+    assert (len(result["events"]), result.get("perhaps")) == (3, None)
 
 
 def test_unregistered_contact_does_not_also_expire():
