@@ -12,7 +12,7 @@ import socket
 import ssl
 import tomllib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -62,6 +62,11 @@ def check_test_call(machine: Machine) -> None:
         ("CDR", "written"),
     ]
     assert "+4930555101" not in machine.run("sipherd ctl ul_dump")
+    with closing(SharedUdpTransport()) as transport:  # a further phone of the callee, which answers too
+        contact = f"sip:other@{AutoReplyUserAgent('other', transport).hostport}"
+        machine.run(f"sipherd ctl ul_add location +4930555101@example.com {contact} 60")
+        assert re.search(r"(?m)^CDR +written", machine.run(f"{TEST_CALL} || [ $? = 1 ]"))
+        machine.run("sipherd ctl ul_rm location +4930555101@example.com")
     machine.run("sipherd user suspend +4930555101")
     assert "FAILED: REGISTER got 403" in machine.run(f"{TEST_CALL} || [ $? = 1 ]")
     machine.run("sipherd user resume +4930555101; sipherd user set +4930555101 do_not_disturb=true")

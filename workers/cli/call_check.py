@@ -90,9 +90,10 @@ class CallCheck:
         if (leg := await caller.call(callee.user, callee.domain)) is None:
             self._report("Call", False, f"{caller.last_failure}; see `sipherd ctl history {callee.user}`")
             return ""
+        await asyncio.sleep(_TALK_S)
         is_right = bool(callee.calls)
-        if self._report("Call", is_right, "answered" if is_right else f"another party than {callee.user} has answered"):
-            await asyncio.sleep(_TALK_S)
+        other = f"another party has answered first, such as a phone or the voicemail of {callee.user}"
+        if self._report("Call", is_right, "answered" if is_right else other):
             self._check_audio(caller, callee, leg.call_id)
         is_ended = await caller.hang_up(leg) and not callee.calls
         self._report("Hang-up", is_ended, "both parties have left" if is_ended else caller.last_failure or "no BYE")

@@ -58,7 +58,8 @@ class Phone(asyncio.DatagramProtocol):
         self._tag = secrets.token_hex(4)
         self._pending: dict[tuple[str, str], asyncio.Future[SipMessage]] = {}  # by Call-ID and CSeq
         self._ended_calls: set[str] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._callees_by_call_id: dict[str, list[str]] = {}  # the To header of each 2xx, the first one first
+        self._tasks: set[asyncio.Task[object]] = set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the socket."""
@@ -67,6 +68,8 @@ class Phone(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, _source: Any) -> None:
         """Respond to a request, or complete the transaction of a final response."""
         message = SipMessage(data)
+        if message.status == 200 and message.method == "INVITE":
+            self._on_answer(message)
         if message.status >= 200 and (result := self._pending.pop((message["Call-ID"], message["CSeq"]), None)):
             result.set_result(message)
         elif message.method and not message.status:
@@ -100,9 +103,7 @@ class Phone(asyncio.DatagramProtocol):
         if (answer := await self._request(leg, "INVITE", audio.sdp)) is None:
             audio.transport.close()
             return None
-        leg.remote, leg.target = answer["To"], answer["Contact"].strip("<>")
-        leg.routes = re.findall("<[^>]*>", answer["Record-Route"])[::-1]
-        self.transport.sendto(self._build_request(leg, "ACK"), self._server)
+        leg = self._acknowledge(answer)
         audio.apply_remote_sdp(answer.body)
         self.calls[leg.call_id] = audio
         self._start_task(audio.play())
@@ -111,6 +112,22 @@ class Phone(asyncio.DatagramProtocol):
     async def hang_up(self, leg: PhoneDialog) -> bool:
         """End a call; return True if it was still established and the BYE got a 200."""
         return self._end_call(leg.call_id) and await self._request(leg, "BYE") is not None
+
+    def _acknowledge(self, answer: SipMessage) -> PhoneDialog:
+        """Send the ACK for a 2xx, and return its dialog."""
+        target = answer["Contact"].rpartition("<")[2].partition(">")[0]
+        routes = re.findall("<[^>]*>", answer["Record-Route"])[::-1]
+        cseq = int(answer["CSeq"].partition(" ")[0])
+        leg = PhoneDialog(answer["From"], answer["To"], target, answer["Call-ID"], routes, cseq)
+        self.transport.sendto(self._build_request(leg, "ACK"), self._server)
+        return leg
+
+    def _on_answer(self, answer: SipMessage) -> None:
+        """Hang up on each further callee that answers a forked call (RFC 3261 §13.2.2.4)."""
+        callees = self._callees_by_call_id.setdefault(answer["Call-ID"], [answer["To"]])
+        if answer["To"] not in callees:
+            callees.append(answer["To"])
+            self._start_task(self._request(self._acknowledge(answer), "BYE"))
 
     def _create_leg(self, user: str, domain: str = "") -> PhoneDialog:
         domain = domain or self.domain
@@ -128,7 +145,7 @@ class Phone(asyncio.DatagramProtocol):
             self._ended_calls.add(call_id)
         return audio is not None
 
-    def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
+    def _start_task(self, coroutine: Coroutine[None, None, object]) -> None:
         self._tasks.add(task := asyncio.create_task(coroutine))
         task.add_done_callback(self._tasks.discard)
 
