@@ -7,6 +7,7 @@ import math
 import re
 from typing import Annotated, Any, Literal
 from urllib.parse import quote, unquote
+from zoneinfo import ZoneInfo
 
 import phonenumbers
 from pydantic import AfterValidator, BaseModel, Field
@@ -27,6 +28,11 @@ CALLBACK_SECONDS = 1800  # after a user's emergency call, that user's phones rin
 CENTS_PER_MINUTE = {"national": 1, "mobile": 5, "international": 20, "premium": 200, "satellite": 800}
 FORWARD_CODES = {"21": "forward_always", "67": "forward_busy", "61": "forward_no_answer", "62": "forward_unreachable"}
 SWITCH_CODES = {"26": "do_not_disturb", "77": "reject_anonymous"}
+
+# A mistake in those must fail `sipherd check`, and not the calls.
+if COUNTRY not in phonenumbers.SUPPORTED_REGIONS:
+    raise ValueError(f"COUNTRY must be a code of ISO 3166, such as DE or GB, not {COUNTRY}")
+ZONE = ZoneInfo(TIME_ZONE)
 
 
 def matching(pattern: str, example: str) -> AfterValidator:
@@ -175,7 +181,7 @@ def is_open(request: sipherd.Request, settings: Service) -> bool:
     """Return True during a user's opening hours, which may run past midnight."""
     if settings.open_hours == ALL_DAY and settings.open_days == DAYS:
         return True
-    now = request.now(TIME_ZONE)
+    now = request.now(ZONE)
     time, (start, end) = f"{now:%H:%M}", settings.open_hours.split("-")
     if start >= end > time:  # the hours that began yesterday
         return DAYS[now.weekday() - 1] in settings.open_days
@@ -231,7 +237,7 @@ async def add_to_spending(server: sipherd.Server, event: sipherd.Event) -> None:
 
 def spending_key(server: sipherd.Server, aor: str) -> str:
     """Return the key of a user's spending of today."""
-    return f"{server.now(TIME_ZONE).date().isoformat()} {aor}"
+    return f"{server.now(ZONE).date().isoformat()} {aor}"
 
 
 # -- Star codes and message waiting --------------------------------------------------------------

@@ -34,7 +34,13 @@
       when: inventory_hostname == source
       block:
         - name: Copy the policy
-          ansible.builtin.copy: { src: "{{ sipherd_policy }}", dest: /etc/sipherd/routing.py, group: sipherd, mode: "0640" }
+          ansible.builtin.copy:
+            src: "{{ sipherd_policy }}"
+            dest: /etc/sipherd/routing.py
+            group: sipherd
+            mode: "0640"
+            backup: true
+          register: policy
 
         - name: Write the settings
           ansible.builtin.template:
@@ -47,6 +53,22 @@
 
         - name: Create the keys of a new pair
           ansible.builtin.shell: { cmd: sipherd setup keys && sipherd cluster init, creates: /etc/sipherd/node.id }
+
+        # Not by `validate`, because the policy needs the settings and its modules.
+        - name: Check the policy
+          ansible.builtin.command: sipherd check
+          changed_when: false
+      rescue:
+        - name: Restore the policy, so that the node can still start
+          when: policy.backup_file is defined
+          ansible.builtin.command: cp {{ policy.backup_file }} /etc/sipherd/routing.py
+
+        - name: Stop
+          ansible.builtin.fail: { msg: "The files have an error, and were not applied" }
+      always:
+        - name: Remove the copy of the former policy
+          when: policy.backup_file is defined
+          ansible.builtin.file: { path: "{{ policy.backup_file }}", state: absent }
 
     - name: Join the pair
       when: inventory_hostname != source and not node_id.stat.exists

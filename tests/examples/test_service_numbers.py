@@ -49,3 +49,25 @@ def test_ordinary_numbers_are_converted_and_classified_as_by_the_library(policy)
             assert describe(dialled, ordinary) == describe(dialled, re.compile("(?!)")), (country, dialled)
             countries.add(country)
     assert {"DE", "AT", "CH", "FR", "NL"} <= countries
+
+
+def load_policy(constants):
+    source = tutorial_policy().replace('"DE", "030", "Europe/Berlin"', constants)
+    exec(compile(source, "provider.py", "exec", dont_inherit=True), namespace := {"__name__": "policy"})
+    return namespace
+
+
+@pytest.mark.parametrize(
+    ("constants", "message"), [('"UK", "020", "Europe/London"', "ISO 3166"), ('"GB", "020", "Europe/Londn"', "Londn")]
+)
+def test_mistyped_constant_fails_when_the_policy_is_loaded(constants, message):
+    with pytest.raises((KeyError, ValueError), match=message):
+        load_policy(constants)
+
+
+@pytest.mark.parametrize(
+    ("country", "dialled", "number"),
+    [("IT", "3471234567", "+393471234567"), ("IT", "0612345678", "+390612345678"), ("ES", "612345678", "+34612345678")],
+)
+def test_country_without_local_numbers_needs_no_area_code(country, dialled, number):
+    assert load_policy(f'"{country}", "", "UTC"')["to_e164"](dialled) == number

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed
@@ -39,16 +40,25 @@ class Playbook:
             template.write("\n[location]\ncapacity = 123_456\n")
         self._run()
         pair.machines[2].run("grep 123_456 /etc/sipherd/sipherd.toml")
+        self._run_with_invalid_policy()
         pair.machines[1].cut_power()
         pair.add_machine(1)
         self._run()
         if run_ctl(pair.machines[1], "cluster_status")["Failover"]["problems"]:
             raise ServerFailed("the new machine has not joined the remaining node")
 
-    def _run(self) -> int:
+    def _run_with_invalid_policy(self) -> None:
+        policy = self._directory / "invalid.py"
+        policy.write_text("raise ValueError\n")
+        with suppress(ServerFailed):
+            self._run("--extra-vars", f"sipherd_policy={policy}")
+        if self._run():
+            raise ServerFailed("the playbook has left an invalid policy on a node")
+
+    def _run(self, *options: str) -> int:
         """Run the playbook, and return the number of tasks that have changed something."""
         result = subprocess.run(
-            ["ansible-playbook", "-i", "inventory.yml", "pair.yml"],
+            ["ansible-playbook", "-i", "inventory.yml", "pair.yml", *options],
             cwd=self._directory,
             env=self._environment,
             stdin=subprocess.DEVNULL,
