@@ -52,6 +52,16 @@ def db(tmp_path, url, capsys) -> Commands:
     return Commands(tmp_path, url, capsys)
 
 
+def test_public_number_of_another_domain_gets_a_warning(db):
+    db.config.write_text(db.config.read_text().replace('"example.com"', '"example.com", "example.net"'))
+    users = "+4930555100,example.com,a\n100,example.com,b\n100,example.net,c\n"
+    assert db.load(HEADER + users)[1] == db.load(HEADER + users)[1] == ""
+    warning = "line 2: the number exists in another domain too"
+    assert warning in db.load("alias,user\n+4930555100,100@example.net\n", command="import-aliases")[1]
+    assert db.load("alias,user\n+4930555101,100@example.net\n", command="import-aliases")[1] == ""
+    assert warning in db.load(f"{HEADER}+4930555101,example.com,d\n")[1]
+
+
 @on_sqlite
 @pytest.mark.parametrize(
     "content",
