@@ -295,3 +295,8 @@ NOT_RECORDABLE: Final = _declare(
     "the call must be recorded, and no recorder or media relay is available",
     "Check the recorders with `sipherd ctl gateway_list`, and the relays with `sipherd ctl rtpengine_show`.",
 )
+PRELOADED_ROUTE: Final = _declare(
+    b"preloaded_route",
+    "the request has a Route header for another server",
+    "Set the phone's outbound proxy to an address or a domain of this server, or clear it.",
+)

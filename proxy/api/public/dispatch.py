@@ -17,6 +17,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import BadMessage
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.media.quality_reports import accept_quality_report
+from proxy.limits.causes import PRELOADED_ROUTE
 from proxy.sip.header_ids import ROUTE
 
 ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
@@ -108,6 +109,7 @@ class HandlerDispatcher:
                 return _make_default_action(request, 200)
             handler = self._fallback_initial_handler
         if has_route and (handler is None or not handler.allows_preloaded_route):
+            request.failure_cause = PRELOADED_ROUTE
             return _make_default_action(request, 403, "Preload Route denied")
         if handler is None:
             return _make_default_action(request, 405, "", self._allow_header)

@@ -18,6 +18,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from tests.support.calls.bench import fill_pending_slots, with_policy
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
+from tests.support.decorated_policies import invite_handler, write_policy
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -252,6 +253,12 @@ def test_rejected_reinvite_is_not_a_failed_call():
     response = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
     assert kit.answer(kit.follow_up(response, "INVITE")[-1], 488)[-1].message.status == 488
     assert [history_event for history_event in kit.world.worker.log.history_events if history_event.code] == []
+
+
+def test_route_header_for_another_server_has_its_own_cause(tmp_path):
+    kit = PolicyKit(write_policy(tmp_path, invite_handler("request.reply(404)")))
+    kit.request("INVITE", BOB, headers={"Route": "<sip:198.51.100.9;lr>"})
+    assert [event.cause for event in kit.world.worker.log.history_events] == [b"preloaded_route"]
 
 
 def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
