@@ -10,7 +10,7 @@ from proxy.dialog.billing.outage import Outage
 from proxy.dialog.billing.pending_cdrs import find_earliest_cdr_end_ms
 from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.table import SharedHashTable
+from proxy.shm.dialog_table import DialogTable
 
 _MIN_INTERVAL_S: Final = 2.0
 _CPU_SHARE: Final = 0.005  # a large dialog table is scanned less often
@@ -21,7 +21,7 @@ _UNRECORDED_END_MS: Final = 1_000  # a worker may be about to store the end of a
 class DialogScan:
     """A periodic scan of the dialog table. A dialog is removed only after its CDR is written."""
 
-    def __init__(self, table: SharedHashTable, after_batch: Callable[[], None]) -> None:
+    def __init__(self, table: DialogTable, after_batch: Callable[[], None]) -> None:
         self._table = table
         self._after_batch = after_batch
         self._next_scan_at = float("-inf")
