@@ -63,12 +63,17 @@
           when: policy.backup_file is defined
           ansible.builtin.command: cp {{ policy.backup_file }} /etc/sipherd/routing.py
 
-        - name: Stop
-          ansible.builtin.fail: { msg: "The files have an error, and were not applied" }
+        - name: Record the error
+          ansible.builtin.set_fact: { has_invalid_files: true }
       always:
         - name: Remove the copy of the former policy
           when: policy.backup_file is defined
           ansible.builtin.file: { path: "{{ policy.backup_file }}", state: absent }
+
+    # A failure in the rescue section would stop only that node.
+    - name: Stop on both nodes after an error
+      when: hostvars[source].has_invalid_files is defined
+      ansible.builtin.fail: { msg: "The files have an error, and were not applied" }
 
     - name: Join the pair
       when: inventory_hostname != source and not node_id.stat.exists

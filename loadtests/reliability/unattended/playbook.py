@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed
@@ -50,10 +49,13 @@ class Playbook:
     def _run_with_invalid_policy(self) -> None:
         policy = self._directory / "invalid.py"
         policy.write_text("raise ValueError\n")
-        with suppress(ServerFailed):
+        try:
             self._run("--extra-vars", f"sipherd_policy={policy}")
-        if self._run():
-            raise ServerFailed("the playbook has left an invalid policy on a node")
+        except ServerFailed:
+            for machine in self._pair.machines.values():
+                machine.run("sipherd check")  # fails if the invalid policy has remained
+        else:
+            raise ServerFailed("the playbook has accepted an invalid policy")
 
     def _run(self, *options: str) -> int:
         """Run the playbook, and return the number of tasks that have changed something."""
