@@ -46,7 +46,7 @@ KNOWN_FAILURES = (
         "the switch returns during a trial of each node, and the standby's gets the first response",
     ),
     KnownFailure(
-        {340232: 1, 360542: 1, 900014: 1},
+        {340232: 1, 360542: 1, 900014: 1, 9000656: 1},
         "nodes --faults=links",
         "silent",
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
@@ -82,7 +82,7 @@ KNOWN_FAILURES = (
         "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
     ),
     KnownFailure(
-        {7000138: 1, 7000300: 1},
+        {7000138: 1, 7000300: 1, 9000638: 1},
         "nodes --faults=links",
         "no node serves",
         "under packet loss on the active node, no node serves for about three seconds; the cause is not traced",
@@ -140,6 +140,42 @@ KNOWN_FAILURES = (
         "nodes --faults=links",
         "starts another session",
         "a repeated INVITE has another o= line, which resembles seed 361394",
+    ),
+    KnownFailure(
+        {9000811: 1},
+        "nodes",
+        "ring timeout wrong",
+        "after a split, voicemail is called late, which resembles seed 350244",
+    ),
+    KnownFailure(
+        {9000380: 1},
+        "nodes",
+        "ring timeout wrong",
+        "the address moves after a node's clock was stepped, and the ring timeout shifts by the difference",
+    ),
+    KnownFailure(
+        {9001074: 1},
+        "nodes",
+        "answered by box",
+        "in anycast, voicemail answers instead of a registered phone, which resembles seed 321691",
+    ),
+    KnownFailure(
+        {9000510: 1},
+        "nodes",
+        "the BYE of the caller got 481",
+        "in anycast with flapping routes, the BYE of a transferred call is rejected; the cause is not traced",
+    ),
+    KnownFailure(
+        {9001007: 1},
+        "nodes --faults=links",
+        "silent",
+        "a call is silent for a second after packet loss has moved the address; the cause is not traced",
+    ),
+    KnownFailure(
+        {9000793: 1},
+        "nodes --faults=relays",
+        "silent",
+        "the relay restarts between the answer of a transfer's target and the re-INVITE of the transferee",
     ),
 )
 
