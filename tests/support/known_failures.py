@@ -46,7 +46,7 @@ KNOWN_FAILURES = (
         "the switch returns during a trial of each node, and the standby's gets the first response",
     ),
     KnownFailure(
-        {340232: 1, 360542: 1, 900014: 1, 9000656: 1},
+        {340232: 1, 360542: 1, 900014: 1, 9000656: 1, 9001007: 1, 9100221: 1, 9100465: 1},
         "nodes --faults=links",
         "silent",
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
@@ -166,10 +166,10 @@ KNOWN_FAILURES = (
         "in anycast with flapping routes, the BYE of a transferred call is rejected; the cause is not traced",
     ),
     KnownFailure(
-        {9001007: 1},
-        "nodes --faults=links",
-        "silent",
-        "a call is silent for a second after packet loss has moved the address; the cause is not traced",
+        {9100406: 1},
+        "nodes",
+        "the caller got no final response",
+        "a 180 is lost with a restarting anycast node, so the caller cancels only after the scenario has given up",
     ),
     KnownFailure(
         {9000793: 1},
