@@ -94,6 +94,12 @@ KNOWN_FAILURES = (
         "packet loss on the standby moves the address; the cause is not traced",
     ),
     KnownFailure(
+        {9100670: 2},
+        "nodes --faults=links",
+        "the holder has lost the virtual IP",
+        "as in seed 7000118, packet loss on the standby moves the address, and a call is silent meanwhile",
+    ),
+    KnownFailure(
         {7000291: 1},
         "nodes --faults=links",
         "silent",

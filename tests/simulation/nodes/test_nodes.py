@@ -78,7 +78,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "121397871046 --corrupt --faults=links",
         "159360879191 121397871008 121397871069 --corrupt",  # the new node sees only a retransmitted 2xx
         "9000060 9000271 9000848",  # a trunk's challenge reaches the anycast node that lacks the call
-        "350686",  # that challenge is forwarded after the next carrier has answered
+        "350686",  # that challenge is retransmitted after the next carrier has answered
         "9000102 --faults=links",  # an outage swallows the carrier's failure response
         "6000483",  # a merge gives the leg that was hung up an earlier answer than the call's
         "6000250 7000948 7001197",  # in a split, the node without the record forwards the first 2xx of a hidden call

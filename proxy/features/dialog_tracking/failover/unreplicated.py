@@ -27,6 +27,7 @@ from proxy.features.dialog_tracking.in_dialog.cseq import (
     store_cseq_offset_of_initial_invite,
     translate_in_dialog_request_cseq,
 )
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
 from proxy.sip.header_ids import RECORD_ROUTE
@@ -104,13 +105,8 @@ class UnreplicatedDialogFilter(Feature):
         if message.cseq_method == "INVITE" and message.status < 300:
             is_dropped = not has_record and has_sdp_of_anchored_call(self.worker, message)
         elif message.cseq_method == "INVITE":
-            # With anycast, the retransmissions may never reach the peer. But a caller cannot use a trunk's challenge.
-            is_worth_waiting = message.status in CHALLENGE_STATUSES or not self.dialog_store.rules.is_anycast_cluster
-            may_wait = is_worth_waiting and not source.transport
             is_handled = not self.cancelled_calls.contains(call, now)
-            is_dropped = (
-                may_wait and is_handled and self.messages_awaiting_replication.must_wait_for_record(message, now)
-            )
+            is_dropped = is_handled and not source.transport and self._is_failure_left_to_peer(message, source)
             if is_handled and not is_dropped:
                 self.forwarded_failures.add((message.call_id, message.branch), now)
         else:
@@ -118,6 +114,20 @@ class UnreplicatedDialogFilter(Feature):
         if is_dropped:
             self.worker.counters.add(RESPONSES_DROPPED, 1)
         return is_dropped
+
+    def _is_failure_left_to_peer(self, response: Message, source: Address) -> bool:
+        """Return True if an INVITE's failure response must not be forwarded by this node, which lacks the call.
+
+        With anycast, the retransmissions may never reach the peer, so waiting is useless. But a challenge for the
+        trunk's credentials is never forwarded: the caller would send a second INVITE while the peer fails over.
+        """
+        if not self.dialog_store.rules.is_anycast_cluster:
+            return self.messages_awaiting_replication.must_wait_for_record(response, self.worker.now)
+        gateways = self.worker.features[GatewayAndTrustedAddresses].gateways
+        if response.status not in CHALLENGE_STATUSES or gateways is None:
+            return False
+        gateway = gateways.index_by_source_address.find_gateway(source, b"")
+        return gateway is not None and bool(gateway.username)
 
 
 def has_sdp_of_anchored_call(worker: WorkerContext, response: Message) -> bool:

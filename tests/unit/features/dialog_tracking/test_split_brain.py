@@ -178,6 +178,22 @@ def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node, mon
     assert node.record.state == DialogState.CONFIRMED
 
 
+@pytest.mark.parametrize(("ack_offset_ms", "is_answered"), [(-2_000, True), (500, False)])
+def test_ack_before_a_failure_shows_that_another_branch_has_answered(node: Node, ack_offset_ms, is_answered) -> None:
+    invite = node.dial("+4930")
+    call, store = invite.message, node.takeover.dialog_store
+    node.answer(invite, 180)
+    node.advance(5)
+    (voicemail,) = requests(node.answer(invite, 486))
+    node.answer(voicemail, 486)
+    assert not node.dialog.is_live
+    parties = call.call_id, call.from_tag, b"other", True, node.dialog.did
+    ack = MessageAwaitingDialog(DialogEvent.ACK, *parties, store.wall_ms + ack_offset_ms, 0)
+    node.advance(1)
+    update_dialog_or_defer_message(store, ack)
+    assert bool(node.record.answered_ms) == is_answered
+
+
 def test_487_from_the_peers_slightly_earlier_timeout_leads_to_voicemail(node: Node) -> None:
     invite = node.ring("bob")
     node.crash()
@@ -271,6 +287,18 @@ def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, stat
     assert node.answer(invite, status) + node.advance(7.5) == []
     failure = responses(node.answer(invite, status))[0].message
     assert (failure.status, failure.cseq) == (status, first.message.cseq)
+
+
+@pytest.mark.parametrize(
+    ("callee", "status", "expected"), [("+4930", 407, []), ("+4930", 486, ["486"]), ("bob", 407, ["407"])]
+)
+def test_anycast_node_forwards_failures_except_a_trunks_challenge(node: Node, callee, status, expected) -> None:
+    invite = node.dial(callee)
+    forget_call(node)
+    node.takeover.dialog_store.rules = DialogTrackingSettings(replicated=True, is_anycast_cluster=True)
+    assert summary(node.answer(invite, status, headers=challenge())) == expected
+    node.advance(7.5)
+    assert summary(node.answer(invite, status, headers=challenge())) == expected
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
