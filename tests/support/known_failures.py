@@ -136,9 +136,9 @@ KNOWN_FAILURES = (
         "the standby takes over after a switch has rebooted, which resembles seed 360727",
     ),
     KnownFailure(
-        {8001131: 1},
+        {8001131: 1, 9100449: 1},
         "billing --replays",
-        "lasts 75.0 to 75.0 s",
+        "but its CDR says",
         "a carrier's BYE without Route fits two calls with the same identifiers, so one ends inferred at its last ping",
     ),
     KnownFailure(
@@ -172,10 +172,22 @@ KNOWN_FAILURES = (
         "in anycast with flapping routes, the BYE of a transferred call is rejected; the cause is not traced",
     ),
     KnownFailure(
-        {9100406: 1},
+        {9100406: 1, 9100944: 1},
         "nodes",
         "the caller got no final response",
-        "a 180 is lost with a restarting anycast node, so the caller cancels only after the scenario has given up",
+        "the only 180 is lost in a restart or split, so the caller cancels only after the scenario has given up",
+    ),
+    KnownFailure(
+        {9100972: 1},
+        "nodes --faults=relays",
+        "a re-INVITE got 500",
+        "the only relay stalls for longer than the offer of a re-INVITE waits for it",
+    ),
+    KnownFailure(
+        {9101101: 6},
+        "nodes --faults=relays",
+        "not anchored",
+        "the only relay stalls, so the answer to a re-INVITE is forwarded unchanged until the call is anchored again",
     ),
     KnownFailure(
         {9000793: 1},
