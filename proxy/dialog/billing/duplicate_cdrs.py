@@ -27,7 +27,7 @@ _REASON_BY_TEXT: Final = {text: reason for reason, text in END_REASON_TEXTS.item
 
 
 class CdrSummary(NamedTuple):
-    """What is needed to find the other CDRs of a call, and to choose among them."""
+    """The fields that identify the other CDRs of a call, and that decide among them."""
 
     call_key: str
     rank: int

@@ -50,7 +50,7 @@ _MAX_LISTED_RECORDERS: Final = 10  # per CDR; the latest are kept
 
 @dataclass(slots=True)
 class RecorderSession(SerializableDialogData):
-    """What has been negotiated with a recorder. It is stored in the record of that dialog."""
+    """The session state negotiated with a recorder. It is stored in the record of that dialog."""
 
     name: bytes = b""  # of the gateway
     own_sdp: bytes = b""  # always with version 1

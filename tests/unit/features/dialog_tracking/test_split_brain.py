@@ -337,7 +337,7 @@ def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: 
 
 
 def ring_through_peer(node: Node, is_registered: bool = True) -> Sent:
-    """Let an authenticating carrier ring in a call that the node forgets; return its INVITE."""
+    """Place a call that rings at an authenticating carrier, remove its record, and return its INVITE."""
     sent = node.request("INVITE", "sip:+4930@example.com")
     call = node._sent_invites[-1][0]
     node.key = dialog_key(call.call_id, call.from_tag)
