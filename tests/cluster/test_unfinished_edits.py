@@ -36,14 +36,18 @@ def test_renewal_ignores_them_and_a_typing_error_is_reported_and_undone(tmp_path
                 file.write("lisen = 1\n")
         wait_for(lambda: len(list_problems(node)) == 2)
         assert "service: on node 1" in node.sipherd("sipherd cluster status", status=2)
-        assert "since the last version: sipherd.toml." in node.sipherd("sipherd cluster versions")
         archive = tmp_path / "backup.tar.gz"
-        for command in ("user suspend +4930555101", "user list", f"backup {archive}"):
-            assert "The last applied version is used instead" in node.sipherd(f"sipherd {command}")
-        with tarfile.open(archive) as files:
-            (name,) = (each for each in files.getnames() if each.endswith("sipherd.toml"))
-            assert b"[cluster]" in (saved := files.extractfile(name).read())
-        assert b"lisen" not in saved
+        for syntax_error in ("", "[unfinished\n"):
+            for each in pair.nodes:
+                with each.config_path.open("a") as file:
+                    file.write(syntax_error)
+            for command in ("user suspend +4930555101", "user list", f"backup {archive}"):
+                assert "The last applied version is used instead" in node.sipherd(f"sipherd {command}")
+            assert "since the last version: sipherd.toml." in node.sipherd("sipherd cluster versions")
+            with tarfile.open(archive) as files:
+                saved = files.extractfile("config/0-sipherd.toml").read()
+            assert b"[cluster]" in saved
+            assert b"lisen" not in saved
         node.sipherd("sipherd cluster apply --undo")
         pair.wait_until_ready()
         assert not any(each.count_tracebacks() for each in pair.nodes)

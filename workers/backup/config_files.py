@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 from proxy.errors import ConfigError
@@ -15,16 +15,24 @@ from workers.settings.host_values import VARIABLE_REFERENCE
 from workers.settings.policy_code import compile_policy
 from workers.settings.secret_values import ENV_PREFIX, FILE_PREFIX
 from workers.settings.sections import Config
+from workers.settings.text_files import decode_text_file
 from workers.settings.toml_file import iter_strings, parse_config_toml, read_config_text
 
 _URL_PARAMETER_VALUE: Final = re.compile(r"[?&]\w+=([^&]+)")  # such as a database's CA file
 _QUOTED_FILE_NAME: Final = re.compile(r"""(?<=["'])[\w./-]+\.\w+(?=["'])""")
 
 
-def find_config_files(config: Config, extra_files: Iterable[Path], scan: DirectoryScan) -> dict[str, Path]:
+def read_raw_settings(config: Config, content: bytes | None = None) -> dict[str, Any]:
+    """Return the TOML of the configuration file, or of the `content` from which `config` was loaded instead."""
+    text = read_config_text(config.path) if content is None else decode_text_file(content)
+    return parse_config_toml(config.path, text)
+
+
+def find_config_files(
+    config: Config, settings: dict[str, Any], extra_files: Iterable[Path], scan: DirectoryScan
+) -> dict[str, Path]:
     """Return the files by the path under which they are restored, which may be relative to the configuration file."""
     directory, script = config.path.parent, config.routing.script
-    settings = parse_config_toml(config.path, read_config_text(config.path))
     names = [text.removeprefix(FILE_PREFIX) for text in iter_strings(settings)]
     names += (_name_of(file, directory) for file in scan.find_files(directory))
     for value in (value for url in config.storage.urls for value in _URL_PARAMETER_VALUE.findall(url)):
@@ -45,9 +53,9 @@ def find_config_files(config: Config, extra_files: Iterable[Path], scan: Directo
     return paths
 
 
-def list_variables(config: Config) -> list[str]:
-    """Return the names of the environment variables that the configuration reads."""
-    texts = iter_strings(parse_config_toml(config.path, read_config_text(config.path)))
+def list_variables(settings: dict[str, Any]) -> list[str]:
+    """Return the names of the environment variables that a configuration's TOML reads."""
+    texts = iter_strings(settings)
     return sorted({found.removeprefix(ENV_PREFIX) for text in texts for found in VARIABLE_REFERENCE.findall(text)})
 
 

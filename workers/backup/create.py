@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from proxy.errors import SipherdError
 from workers.backup.archive import Access, Manifest, Member, MemberKind, hash_file, write_archive
-from workers.backup.config_files import find_config_files, list_variables
+from workers.backup.config_files import find_config_files, list_variables, read_raw_settings
 from workers.backup.databases import (
     copy_sqlite_database,
     describe_other_databases,
@@ -40,10 +40,15 @@ from workers.tables.runtime_dir import NODE_SECRET_FILE
 
 
 class _Snapshot:
-    """Copies of a node's files in a private directory, and their manifest."""
+    """Copies of a node's files in a private directory, and their manifest.
 
-    def __init__(self, config: Config, directory: Path) -> None:
+    `config_content` is saved instead of the configuration file, if an unfinished edit has made that invalid.
+    """
+
+    def __init__(self, config: Config, config_content: bytes | None, directory: Path) -> None:
         self._config, self._directory = config, directory
+        self._config_content = config_content
+        self._settings = read_raw_settings(config, config_content)
         self.manifest = Manifest(
             version=VERSION,
             node_id=config.node.id,
@@ -54,15 +59,15 @@ class _Snapshot:
         self.sources: list[Path] = []
         self._scan = DirectoryScan(config)
 
-    def take(self, extra_files: Iterable[Path], config_content: bytes | None) -> None:
-        """Copy everything that belongs in the archive. `config_content` replaces an invalid configuration file."""
+    def take(self, extra_files: Iterable[Path]) -> None:
+        """Copy everything that belongs in the archive."""
         config, runtime_dir = self._config, self._config.node.runtime_dir
         databases = list_sqlite_files(config)
-        if config_content is None:
+        if (content := self._config_content) is None:
             self._add("config", config.path.name, config.path)
         else:
-            self._add("config", config.path.name, config.path, lambda _, target: target.write_bytes(config_content))
-        for name, path in find_config_files(config, extra_files, self._scan).items():
+            self._add("config", config.path.name, config.path, lambda _, target: target.write_bytes(content))
+        for name, path in find_config_files(config, self._settings, extra_files, self._scan).items():
             if path not in databases:
                 self._add("file", name, path, copy_sqlite_database if is_sqlite_database(path) else shutil.copyfile)
         if (libraries := find_library_directory(config)).is_dir():
@@ -90,7 +95,7 @@ class _Snapshot:
                 for path, reason in left_out.items()
                 if path not in saved
             ),
-            *(f"  the environment variable {name}" for name in list_variables(self._config)),
+            *(f"  the environment variable {name}" for name in list_variables(self._settings)),
         ]
 
     def _add_cdr_files(self, cdr_file: Path) -> None:
@@ -132,8 +137,8 @@ def create_backup(config_path: Path, archive: Path, extra_files: Iterable[Path] 
     if not config.node.runtime_dir.exists():
         raise SipherdError(f"{config.node.runtime_dir} does not exist, so this node has never run")
     with TemporaryDirectory(prefix=STAGING_PREFIX, dir=archive.parent) as directory:
-        snapshot, unfinished = _Snapshot(config, Path(directory)), Path(directory, "archive")
-        snapshot.take([*extra_files, *find_service_files(config, SystemdUnits())], stored_content)
+        snapshot, unfinished = _Snapshot(config, stored_content, Path(directory)), Path(directory, "archive")
+        snapshot.take([*extra_files, *find_service_files(config, SystemdUnits())])
         if archive.exists() and archive.stat().st_size and any(map(archive.samefile, snapshot.sources)):
             raise SipherdError(f"{archive} is one of the node's own files: choose another name for the archive")
         write_archive(unfinished, snapshot.manifest, snapshot.copies)

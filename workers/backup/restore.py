@@ -21,7 +21,7 @@ from proxy.shm import table_ids
 from proxy.storage import schema
 from proxy.storage.provisioned import list_replicated_tables
 from workers.backup.archive import Access, Manifest, Member, unpack_archive
-from workers.backup.config_files import list_variables
+from workers.backup.config_files import list_variables, read_raw_settings
 from workers.backup.config_restore import OUTSIDE_DIRECTORY, ConfigRestore, Report, make_directory
 from workers.backup.databases import SQLITE_SUFFIXES, describe_other_databases, empty_tables, list_sqlite_files
 from workers.backup.libraries import find_library_directory, restore_libraries
@@ -97,7 +97,7 @@ def restore_backup(
             os.close(lock)
     for note in (*complete_service_files(config, SystemdUnits()), *describe_other_databases(config)):
         report(note)
-    if variables := list_variables(config):
+    if variables := list_variables(read_raw_settings(config)):
         report(f"The server needs these environment variables, which the archive lacks: {', '.join(variables)}.")
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.backup.config_files import find_config_files
+from workers.backup.config_files import find_config_files, read_raw_settings
 from workers.backup.databases import is_sqlite_database
 from workers.backup.directory_scan import DirectoryScan
 from workers.cluster_admin.versions import Contents, FileEntry, FileSet, compute_digest, find_version_directory
@@ -23,7 +23,7 @@ from workers.cluster_setup.host_files import NODE_ID_FILE
 from workers.settings.secret_values import FILE_PREFIX
 from workers.settings.sections import Config
 from workers.settings.text_files import read_text
-from workers.settings.toml_file import iter_strings, parse_config_toml, read_config_text
+from workers.settings.toml_file import iter_strings
 
 IGNORE_FILE: Final = ".applyignore"
 MAX_TOTAL_BYTES: Final = 64 << 20
@@ -76,11 +76,11 @@ def require_shared_config(config: Config) -> None:
 
 
 def _read_id_setting(config: Config) -> object:
-    return parse_config_toml(config.path, read_config_text(config.path)).get("node", {}).get("id")
+    return read_raw_settings(config).get("node", {}).get("id")
 
 
 def _list_strings(config: Config) -> list[str]:
-    return list(iter_strings(parse_config_toml(config.path, read_config_text(config.path))))
+    return list(iter_strings(read_raw_settings(config)))
 
 
 def _resolve_setting(config: Config, text: str) -> Path:
@@ -102,9 +102,10 @@ def list_used_files(config: Config) -> list[Path]:
     """Return the configuration, the files that it names, and those next to it and to the policy."""
     versions = find_version_directory(config.node.runtime_dir)
     named = {_resolve_setting(config, text) for text in _list_strings(config)}
+    files = find_config_files(config, read_raw_settings(config), (), DirectoryScan(config))
     return [
         path
-        for path in (*find_config_files(config, (), DirectoryScan(config)).values(), config.path)
+        for path in (*files.values(), config.path)
         if not path.is_relative_to(versions)
         if path in named or not _LEFTOVER_NAME.fullmatch(path.name)
         if not is_sqlite_database(path)
