@@ -3,7 +3,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.runner cimport PolicyRunner
 
 @cython.final
-cdef class EventHandler:
+cdef class EventSubscriber:
     cdef readonly str name, profile
     cdef readonly object run
     cdef bytes profile_marker
@@ -13,5 +13,5 @@ cdef class EventHandler:
 cdef class PolicyEventHandlers:
     cdef WorkerContext _worker
     cdef object _pending_on_start_handlers, _handlers_by_event
-    @cython.locals(handler=EventHandler, task=PolicyRunner)
+    @cython.locals(handler=EventSubscriber, task=PolicyRunner)
     cpdef on_event(self, bytes message)

@@ -15,7 +15,7 @@ from proxy.shm.policy_events import read_event_name
 TaskHandler = Callable[..., Coroutine[Any, Any, None]]
 
 
-class EventHandler:
+class EventSubscriber:
     """An `on_event` handler. `run` gets the decoded event and the task. `profile` is "" if it takes all events."""
 
     def __init__(self, name: str, run: TaskHandler, profile: str) -> None:
@@ -39,9 +39,9 @@ class PolicyEventHandlers:
     def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
         self._pending_on_start_handlers: Sequence[TaskHandler] = ()
-        self._handlers_by_event: Mapping[str, Sequence[EventHandler]] = {}
+        self._handlers_by_event: Mapping[str, Sequence[EventSubscriber]] = {}
 
-    def set_handlers(self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[EventHandler]]) -> None:
+    def set_handlers(self, on_start: Sequence[TaskHandler], on_event: Mapping[str, Sequence[EventSubscriber]]) -> None:
         """Install a policy's `on_start` and `on_event` handlers; running ones are not stopped."""
         self._pending_on_start_handlers, self._handlers_by_event = on_start, on_event
 

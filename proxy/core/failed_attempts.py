@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from proxy.core.reject_reasons import CHALLENGE_STATUSES, explain_branch_failure
+from proxy.core.branch import CHALLENGE_STATUSES
+from proxy.core.reject_reasons import explain_branch_failure
 from proxy.dialog.billing.call_detail import decode_utf8_for_json
 from proxy.dialog.encoding.optional_fields import FAILED_ATTEMPTS_FIELD
 from proxy.shm.history_codec import MAX_SUMMARY_JSON_BYTES

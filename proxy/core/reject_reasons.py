@@ -6,7 +6,7 @@ so on) stores its own name in `request.rejected_by`. That name is recorded with 
 
 from __future__ import annotations
 
-from proxy.core.branch import Branch
+from proxy.core.branch import CHALLENGE_STATUSES, Branch
 from proxy.core.diagnosis import diagnose_branch, diagnose_local_rejection
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.billing.default_cause import default_cause
@@ -39,7 +39,6 @@ from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
 _UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
-CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 COUNTER_BY_REJECTION_SOURCE = {
     kind.strip(): SHM_COLUMN_BY_COUNTER_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]

@@ -63,7 +63,10 @@ _DELETED = int(DialogState.DELETED)
 
 
 class _Number:
-    """An integer in the header of the record or, for a `Party`, of its leg. The caller may have its own."""
+    """A descriptor for an integer field of a dialog record.
+
+    In a `Party`, the offset is relative to that party's leg. The caller uses `caller_offset` instead, if given.
+    """
 
     def __init__(self, size: int, offset: int, caller_offset: int = 0) -> None:
         self.size, self.offset, self.caller_offset = size, offset, caller_offset or offset

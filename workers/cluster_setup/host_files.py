@@ -137,7 +137,10 @@ def find_server_owner(runtime_dir: Path) -> tuple[int, int]:
 
 
 def _build_keepalived_config(virtual_ip: str, own_ip: str) -> str:
-    """Return the shipped file, for the interface in the virtual IP's network, or else the one that has `own_ip`."""
+    """Return the shipped keepalived.conf with this host's values.
+
+    The virtual IP goes on the interface that is in its network. If there is none, it goes on that of `own_ip`.
+    """
     table, address = read_local_addresses(), ip_address(virtual_ip)
     networks = [
         (name, network)

@@ -157,11 +157,14 @@ def worker_index_for_call(process_context: ChildProcessContext, call_id_hash: in
 
     If a draining worker still owns the call, that worker takes precedence.
     """
-    tables = process_context.tables
-    for slot in tables.worker_table.draining_slots():
+    return _select_worker(process_context, call_id_hash, process_context.tables.worker_table.draining_slots())
+
+
+def _select_worker(process_context: ChildProcessContext, call_id_hash: int, draining_slots: list[int]) -> int:
+    for slot in draining_slots:
         if get_call_ids_of_draining_worker(process_context, slot).contains_call(call_id_hash):
             return slot
-    return tables.worker_by_call_id_shard.owning_worker(call_id_hash)
+    return process_context.tables.worker_by_call_id_shard.owning_worker(call_id_hash)
 
 
 def send_to_worker_owning_call(
@@ -186,17 +189,14 @@ class WorkerMessageBatch:
         self._process_context = process_context
         self._prefix = message_type.to_bytes(1, "little")
         self._inboxes_to_wake: dict[int, InterProcessQueue] = {}
-        self._has_draining_workers: bool | None = None  # read once per batch
+        self._draining_slots: list[int] | None = None  # read once per batch
 
     def add(self, call_id: bytes, payload: bytes) -> None:
         """Queue a message for the worker that owns a Call-ID."""
-        tables, call_id_hash = self._process_context.tables, hash_call_id(call_id)
-        if self._has_draining_workers is None:
-            self._has_draining_workers = len(tables.worker_table.draining_slots()) > 0
-        if self._has_draining_workers:
-            self.add_for_worker(worker_index_for_call(self._process_context, call_id_hash), payload)
-        else:
-            self.add_for_worker(tables.worker_by_call_id_shard.owning_worker(call_id_hash), payload)
+        if self._draining_slots is None:
+            self._draining_slots = self._process_context.tables.worker_table.draining_slots()
+        worker = _select_worker(self._process_context, hash_call_id(call_id), self._draining_slots)
+        self.add_for_worker(worker, payload)
 
     def add_for_worker(self, worker: int, payload: bytes) -> None:
         """Queue a message for the worker with this index."""
@@ -206,7 +206,7 @@ class WorkerMessageBatch:
 
     def wake_workers(self) -> None:
         """Wake the workers for which messages have been queued."""
-        self._has_draining_workers = None
+        self._draining_slots = None
         wake_inbox_owners(self._inboxes_to_wake, self._process_context.inbox_eventfds)
 
 

@@ -26,7 +26,7 @@ from workers.settings.script_modules import collect_identifiers_used_by_script, 
 if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler
     from proxy.api.password_source import PasswordSourceHandler
-    from proxy.api.policy_tasks import EventHandler, TaskHandler
+    from proxy.api.policy_tasks import EventSubscriber, TaskHandler
     from proxy.api.public.handlers import PolicyHandlers
     from proxy.api.request import Policy
     from proxy.api.server import PeriodicJobFunction
@@ -87,7 +87,7 @@ class RoutingScript:
         return () if self.handlers is None else self.handlers.on_start
 
     @property
-    def on_event(self) -> Mapping[str, Sequence[EventHandler]]:
+    def on_event(self) -> Mapping[str, Sequence[EventSubscriber]]:
         """The script's `on_event` handlers, by event name."""
         return {} if self.handlers is None else self.handlers.on_event
 

@@ -163,7 +163,7 @@ def _install_users(worker: WorkerContext, passwords: Mapping[str, str], config: 
 def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path) -> None:
     """Enable digest authentication in a `FakeWorker`, using the `[auth]` settings of `config`.
 
-    `users` stands in for the subscriber database. The file of the user cache is created in
+    `users` replaces the subscriber database. The file of the user cache is created in
     `directory`.
     """
     # Test users have plaintext passwords.

@@ -7,7 +7,7 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
-from proxy.api.policy_tasks import EventHandler
+from proxy.api.policy_tasks import EventSubscriber
 from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import ANY_METHOD, CatchAllRequestDispatcher, HandlerDispatcher, InitialRequestHandler
 from proxy.api.public.records import Event
@@ -66,10 +66,10 @@ class PolicyHandlers:
             item.options["schedule"](_wrap_requestless_handler(item.function))
             for item in self._registered_handlers_of_kind("every")
         ]
-        self.on_event: dict[str, list[EventHandler]] = {}
+        self.on_event: dict[str, list[EventSubscriber]] = {}
         for item in self._registered_handlers_of_kind("on_event"):
             run = partial(_call_on_event, item.function)
-            handler = EventHandler(item.function.__name__, run, item.options["profile"])
+            handler = EventSubscriber(item.function.__name__, run, item.options["profile"])
             for name in item.methods_or_events:
                 self.on_event.setdefault(name, []).append(handler)
 

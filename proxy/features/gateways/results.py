@@ -9,11 +9,11 @@ from __future__ import annotations
 import cython
 
 from proxy.constants import UDP
-from proxy.core.branch import Branch
+from proxy.core.branch import CHALLENGE_STATUSES, Branch
 from proxy.core.context import WorkerContext
 from proxy.core.diagnosis import has_unresolved_host
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_challenge_meant_for_caller
+from proxy.core.reject_reasons import is_challenge_meant_for_caller
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.health import (

@@ -199,7 +199,10 @@ class RecordingStep:
         return True
 
     def _plan_next_check(self, recorded: RecordedCall) -> None:
-        """Let a call in which nothing has changed rely on a sentinel, or be one, if its checks find no fault."""
+        """Schedule the next check: a healthy recording joins a sentinel group, and any other leaves its group.
+
+        README.md in this directory explains the groups.
+        """
         state, check = recorded.state, self.recorder.check
         if state.phase != RecordingPhase.RECORDING or not self.counts.is_sending or not check or not check.is_routine:
             self.schedule.leave()

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from proxy.core.branch import CHALLENGE_STATUSES
 from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.forwarding import MEDIA_RELAY_ROUTE_PARAM
 from proxy.core.hooks import Feature
-from proxy.core.reject_reasons import CHALLENGE_STATUSES, gateway_cdr_fields
+from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.dialog import infer_answer
