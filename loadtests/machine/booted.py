@@ -19,7 +19,7 @@ from loadtests.machine.namespaces import NETNS_DIRECTORY, PHONES_NAMESPACE, Name
 from loadtests.nodes.servers import ServerFailed, wait_until
 
 MAKE_IMAGE: Final = Path(__file__).with_name("make-image")
-_DISK_SIZE: Final = "3G"
+_DISK_SIZE: Final = "6G"  # each of up to eight `streams` processes can keep another version installed
 _EXT4_IOC_SHUTDOWN: Final = 0x8004_587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH: Final = 2
 _TIMEOUT_S: Final = 600.0  # for a boot, a shutdown or a command on a busy host
