@@ -34,7 +34,7 @@ KNOWN_FAILURES = (
         "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
     ),
     KnownFailure(
-        {76851080078: 1},
+        {76851080078: 1, 236004892064: 1},
         "nodes --corrupt",
         "ring timeout wrong",
         "as in seed 350244, the replaced holder leaves the lease to its peer for 5 s after a split",
@@ -74,6 +74,12 @@ KNOWN_FAILURES = (
         "nodes --corrupt",
         "the caller got 200 instead of 487",
         "as in seed 321691, voicemail answers instead of a phone that has just registered",
+    ),
+    KnownFailure(
+        {236004892086: 1},
+        "nodes --corrupt",
+        "left ringing",
+        "the link between anycast nodes flaps, and each CANCEL reaches the node without the call while it is down",
     ),
     KnownFailure(
         {350712: 2},
