@@ -109,8 +109,7 @@ class HostSetup:
     def _set_up_relay(self) -> None:
         config = load_config(self._path)
         with self._changing_files() as files:
-            write_relay_files(files, config, self._units, self._rtp_address)
-            needs_restart = bool(files.messages)
+            needs_restart = write_relay_files(files, config, self._units, self._rtp_address)
             add_relay_to_config(files, config)
         if needs_restart:
             self._units.control("daemon-reload")

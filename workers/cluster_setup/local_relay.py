@@ -18,6 +18,7 @@ from workers.system.pair_services import RELAY_CONFIG_FILE, RTPENGINE_UNIT, list
 from workers.system.systemd_units import SystemdUnits
 
 _DEFAULT_CONTROL_ADDRESS: Final = "127.0.0.1:2223"
+_ADDRESS_OPTIONS: Final = ("interface", "listen-ng")
 _LOG_LEVEL: Final = "5"  # at the default of 6, rtpengine logs each ping
 _SECTION_PATTERN: Final = re.compile(r"(?ms)^\[rtpengine\][ \t]*$.*?(?=^\[|\Z)")
 
@@ -29,25 +30,32 @@ def needs_local_relay(config: Config, units: SystemdUnits) -> bool:
     return units.is_installed(RTPENGINE_UNIT)
 
 
-def write_relay_files(files: HostFiles, config: Config, units: SystemdUnits, rtp_address: str) -> None:
-    """Write rtpengine's file and drop-ins. `rtp_address` is its `interface`, or empty to keep or derive that."""
+def write_relay_files(files: HostFiles, config: Config, units: SystemdUnits, rtp_address: str) -> bool:
+    """Write rtpengine's file and drop-ins. `rtp_address` is its `interface`, or empty to keep or derive that.
+
+    Return True if rtpengine must be restarted. That interrupts the audio of its calls, so a new log level waits for the
+    next restart.
+    """
     path = units.root / RELAY_CONFIG_FILE
     if not (units.is_installed(RTPENGINE_UNIT) and path.exists()):
         raise SipherdError("rtpengine is not installed: run `apt-get install rtpengine-daemon`")
     if not needs_local_relay(config, units):
         raise SipherdError(f'[media] rtpengine names no relay on this machine, such as "{_DEFAULT_CONTROL_ADDRESS}"')
-    text = path.read_bytes().decode(errors="surrogateescape").replace("\r\n", "\n")
+    text = original = path.read_bytes().decode(errors="surrogateescape").replace("\r\n", "\n")
     control = find_local_relay(config) or _DEFAULT_CONTROL_ADDRESS
     if rtp_address or _read_option(text, "interface") in ("", "any"):
         text = _set_option(text, "interface", rtp_address or _choose_rtp_address(config))
     if control not in re.split(r"[;\s]+", _read_option(text, "listen-ng")):
         text = _set_option(text, "listen-ng", control)
+    has_new_address = any(_read_option(text, name) != _read_option(original, name) for name in _ADDRESS_OPTIONS)
     if not _read_option(text, "log-level"):
         text = _set_option(text, "log-level", _LOG_LEVEL)
     status = path.stat()  # the file may have the password of Redis
     files.write(path, text.encode(errors="surrogateescape"), stat.S_IMODE(status.st_mode), status.st_gid)
+    written_count = len(files.messages)
     for name in list_missing_relay_drop_ins(units):
         files.install_drop_in(units, RTPENGINE_UNIT, name)
+    return has_new_address or len(files.messages) > written_count
 
 
 def add_relay_to_config(files: HostFiles, config: Config) -> None:

@@ -95,8 +95,37 @@ def test_missing_drop_in_is_reported_until_the_relay_is_set_up(prepared, name, r
     (prepared.root / "etc/systemd/system/rtpengine-daemon.service.d" / name).unlink()
     (warning,) = prepared.list_service_warnings()
     assert f"drop-in {name}, " in warning
+    prepared.commands.clear()
     prepared.set_up("relay")
+    assert "restart rtpengine-daemon.service" in prepared.commands
     assert not prepared.list_service_warnings()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "rtp_address", "is_restarted"),
+    [
+        ("log-level = 5\n", "", "", False),
+        ("\n", "\r\n", "", False),
+        ("interface = ", "interface=", "127.0.0.1", False),
+        ("", "", "10.0.0.3", True),
+        ("listen-ng = 127.0.0.1:2223", "listen-ng = 127.0.0.1:2224", "", True),
+    ],
+)
+def test_working_relay_is_restarted_only_for_another_address(prepared, old, new, rtp_address, is_restarted):
+    prepared.set_up("relay")
+    assert old in prepared.read(RELAY_FILE)
+    prepared.write(RELAY_FILE, prepared.read(RELAY_FILE).replace(old, new))
+    prepared.commands.clear()
+    prepared.set_up("relay", rtp_address=rtp_address)
+    assert ("restart rtpengine-daemon.service" in prepared.commands) == is_restarted
+    assert "log-level = 5" in prepared.read(RELAY_FILE)
+
+
+def test_drop_in_that_the_operator_has_emptied_causes_no_restart(prepared):
+    prepared.set_up("relay")
+    prepared.write("etc/systemd/system/rtpengine-daemon.service.d/rtp-ports.conf", "")
+    prepared.commands.clear()
+    assert (prepared.set_up("relay"), prepared.commands) == ([], [])
 
 
 def test_relay_on_another_machine_is_neither_reported_nor_set_up(prepared):
