@@ -19,6 +19,7 @@ PROGRAMS = {
     f' && ln -s {CONF}/failover "$3/share/sipherd"',
     # for `sipherd check`, prints what the test has stored in place of the program
     "runuser": 'shift 3; [ "$2" = upgrade ] || exec cat "$1"; echo "$*" >>"$LOG"; exit "${UPGRADE_STATUS-0}"',
+    "df": 'printf "Avail\\n  %s\\n" "${FREE_MIB-500}"',
     "journalctl": "",
     "sync": 'echo "sync $* current=$(readlink "${LOG%/*}/opt/sipherd")" >>"$LOG"',
     "systemctl": 'echo "systemctl $*" >>"$LOG"',
@@ -97,6 +98,22 @@ def test_upgrade_that_would_lose_a_library_is_refused(machine):
     refused = machine.run("postinst", "configure", "2")
     assert (refused.returncode, os.readlink(machine.directory / "opt/sipherd")) == (1, "sipherd-1")
     assert "phonenumbers" in refused.stderr
+
+
+def test_upgrade_on_a_nearly_full_disk_is_refused(machine, monkeypatch):
+    machine.install("1")
+    monkeypatch.setenv("FREE_MIB", "499")
+    refused = machine.run("postinst", "configure", "2")
+    assert (refused.returncode, machine.versions) == (1, ["sipherd", "sipherd-1"])
+    assert "499 MiB free" in refused.stderr
+    machine.install("1")  # the false alarm: a complete version needs no room
+
+
+def test_failed_installation_leaves_no_files(machine):
+    machine.install("1")
+    (machine.directory / "bin/python3").write_text('#!/bin/sh\nmkdir -p "$3/bin"\nexit 1\n')
+    assert machine.run("postinst", "configure", "2").returncode == 1
+    assert machine.versions == ["sipherd", "sipherd-1"]
 
 
 def test_upgrade_keeps_version_from_which_a_process_runs(machine):
