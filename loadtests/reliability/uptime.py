@@ -9,7 +9,9 @@ a fault that replaces processes hits node 2, to which the virtual IP is moved fi
 
 The report has each role's private memory in MiB and its descriptors: after the first interval, after three quarters of
 the time and at the end. Every call has new phones, and the workers' bounded caches of addresses and recent calls fill
-during the first 18,000 calls. A shorter run therefore looks like a leak.
+during the first 18,000 calls. The timekeeper's duplicate filters grow by 10 MiB in the first 35,000 calls, in steps of
+up to 2.5 MiB, and then by 30 bytes per call until they hold 20,000 failed calls. A shorter run can therefore look like
+a leak. Each phone has its own port, which limits a run to about 50,000 calls.
 
 Use an otherwise idle machine. If the simulated phones stall just as a call's audio begins, that counts as silence. The
 trace of a failed call shows such stalls.
