@@ -13,7 +13,6 @@ import time
 from collections.abc import Iterable
 from contextlib import ExitStack, redirect_stdout, suppress
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,6 +33,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.script_lint import lint_script
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.toml_file import runtime_dir
+from workers.system.iso_times import parse_iso_time
 from workers.system.terminal_json import terminal_safe_json
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
@@ -71,7 +71,7 @@ class ExplainOptions:
         try:
             codecs.lookup(self.encoding or "utf-8")
             if self.when:
-                datetime.fromisoformat(self.when).timestamp()
+                parse_iso_time(self.when).timestamp()
         except LookupError:
             return f"unknown encoding {self.encoding}"
         except ValueError:
@@ -109,7 +109,7 @@ def _explain_call(options: ExplainOptions) -> dict[str, Any]:
     with open_sandbox(snapshot, revision, options.allow) as sandbox:
         _reject_lint_errors(sandbox, revision, snapshot)
         call = build_call(sandbox, options.number, options.caller, options.gateway, options.source)
-        unix_time = datetime.fromisoformat(options.when).timestamp() if options.when else None
+        unix_time = parse_iso_time(options.when).timestamp() if options.when else None
         call = call._replace(headers=tuple(options.headers), unix_time=unix_time)
         with watch_calls():
             return build_call_report(call, simulate_call(sandbox, call, traced_files=sources), sources)

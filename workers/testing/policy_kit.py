@@ -72,6 +72,7 @@ from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
+from workers.system.iso_times import parse_iso_time
 from workers.testing.bytes_str_mixing import load_policy_with_bytes_str_checks
 from workers.testing.configured import (
     FakeBans,
@@ -379,7 +380,7 @@ class PolicyKit:
 
         `advance` moves it on. The jump itself expires no registration and fires no timer.
         """
-        moment = datetime.fromisoformat(when) if isinstance(when, str) else when
+        moment = parse_iso_time(when) if isinstance(when, str) else when
         unix_ms = round(1_000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp())
         self.world.worker.features[PolicyServices].clock_offset_ms = unix_ms - self.world.worker.wall_ms
 
