@@ -97,6 +97,11 @@ class Accounts:
         state.phase_since_ms = until_ms
         return until_ms
 
+    @property
+    def has_presumed_time(self) -> bool:
+        """True if time that is booked on a sentinel's evidence still waits for a response in the call's own session."""
+        return self._presumed_ms > 0
+
     def _doubt_presumption(self) -> None:
         """Count the presumed time as a gap, unless the sentinel has lost its session too."""
         if self._presumed_ms:

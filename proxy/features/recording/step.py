@@ -458,7 +458,7 @@ class RecordingStep:
         self._accounts.enter(RecordingPhase.IDLE, call.ended_ms)
         self.recorder.hang_up(call, state)
         call.reload()
-        if not (load_recording(call) or state).unconfirmed_ms:
+        if not (load_recording(call) or state).unconfirmed_ms and not self._accounts.has_presumed_time:
             return NEVER
         if self._worker.wall_ms < call.ended_ms + _LAST_CONFIRMATION_TIMEOUT_MS:
             return _RETRY_MS  # the recorder's response to the BYE confirms the last second

@@ -291,6 +291,8 @@ class RecordingOffice(Office):
             self._talk()
         self._slot_ms += remaining_ms
         super().run(remaining_ms / 1_000)
+        for recorder in self.recorders:  # waiting for the next slot would add to a recorder's delay
+            recorder.send_due_messages()
 
     def _may_talk(self, call: Session) -> bool:
         if call.is_ended or call in self.muted or call.endpoint.profile not in ("rtp", "srtp") or not call.remote:

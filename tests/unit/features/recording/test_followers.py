@@ -187,10 +187,19 @@ def test_loss_of_one_session_costs_only_that_call(office, any_calls, monkeypatch
     assert (gaps.pop(index), gaps) == (pytest.approx(missed_s, abs=0.3), [0] * (CALL_COUNT - 1))
 
 
-def test_session_that_is_lost_shortly_before_the_end_is_a_gap(office, calls, monkeypatch):
-    calls.wait_for_check(2), calls.respond_in_session(2, 481, monkeypatch)
-    office.wait(6), calls[2].hang_up(), office.wait(5)
-    assert calls.finish() == [0, 0, pytest.approx(6, abs=0.3)]
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "false alarm"])
+@pytest.mark.parametrize("seconds_after_sentinel_check", [0, 0.1, 0.5, 0.9])
+def test_session_that_is_lost_shortly_before_the_end_is_a_gap(
+    office, calls, monkeypatch, seconds_after_sentinel_check, is_lost
+):
+    calls.wait_for_check(2)
+    lost_at_ms = office.world.worker.wall_ms
+    if is_lost:
+        calls.respond_in_session(2, 481, monkeypatch)
+    office.wait(5), calls.wait_for_check(0), office.run(seconds_after_sentinel_check)
+    missed_s = (office.world.worker.wall_ms - lost_at_ms) / 1_000
+    calls[2].hang_up(), office.wait(5)
+    assert calls.finish() == [0, 0, pytest.approx(missed_s, abs=0.3) if is_lost else 0]
 
 
 @pytest.mark.parametrize("delays_ms", [[1_400, 0, 1_400], [800, 0], [1_200, 2_200, 0]], ids=str)
