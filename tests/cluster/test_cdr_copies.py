@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import threading
 import time
 from contextlib import ExitStack, closing
@@ -128,6 +129,31 @@ def test_destroying_each_disk_in_turn_loses_no_cdr(tmp_path):
         assert set(traffic.completed_calls[-3:]) <= set(first), "the command waits for the last CDRs"
         assert not set(calls) & {call for node in pair.nodes for call in read_own_calls(node)}, "only copies are left"
         assert [node.count_tracebacks() for node in pair.nodes] == [0, 0]
+
+
+def test_snapshot_that_lacks_uncopied_cdrs_is_a_gap_but_crashes_and_upgrades_are_none(tmp_path):
+    with tutorial_pair(tmp_path) as pair, ExitStack() as stack:
+        traffic = Traffic(stack)
+        stack.callback(traffic.stop)
+        pair.start()
+        node, peer, snapshot = pair.active, pair.standby, tmp_path / "snapshot"
+        subprocess.run(["cp", "-a", "--sparse=always", node.runtime_dir, snapshot], check=True)
+        traffic.start()
+        kill_processes_and_rotate(node)
+        node.sipherd("sipherd upgrade")
+        assert "The list is complete" in export(peer)[1]
+        peer.kill_all_processes()
+        count = len(read_own_calls(node))
+        wait_for(lambda: len(read_own_calls(node)) > count)
+        traffic.stop()
+        node.kill_all_processes()
+        shutil.rmtree(node.runtime_dir)
+        snapshot.rename(node.runtime_dir)
+        peer.start()
+        node.start()
+        wait_for(lambda: all(GAP_WARNING in list_warnings(each) for each in pair.nodes))
+        for each in pair.nodes:
+            assert "earlier state of its disk" in export(each, "--wait 0", status=1)[1]
 
 
 def test_node_without_a_cdr_file_keeps_no_copies_and_is_not_waited_for(tmp_path):

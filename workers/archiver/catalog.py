@@ -16,6 +16,7 @@ SEGMENT_NAME_PATTERN: Final = r"^[0-9]{1,5}-[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8}\.copy
 MAX_SEGMENTS: Final = 2_000  # the compressed catalog must fit into one message
 MAX_SOURCES: Final = 200
 MAX_GAPS_PER_SOURCE: Final = 20
+MAX_RESTARTS_PER_SOURCE: Final = 20
 END_OF_TIME_MS: Final = 1 << 48  # as for the end of a CDR
 
 Number = Annotated[int, Field(ge=0, le=END_OF_TIME_MS)]
@@ -49,6 +50,7 @@ class GapCause(StrEnum):
     REMOVED_FILE = "removed_file"  # a CDR file was moved or deleted before it was read
     LOST_CALLS = "lost_calls"  # the dialog table has lost records, and no peer ran at that time
     LOST_DISK = "lost_disk"
+    ROLLED_BACK = "rolled_back"  # the disk has returned in an earlier state, as from a snapshot
     LOST_SEGMENT = "lost_segment"
     REMOVED_NODE = "removed_node"
 
@@ -62,12 +64,21 @@ class SourceGap(Record):
     predates_source: bool = False  # the file is older than the source, so it may come from a backup
 
 
+class Restart(Record):
+    """The versions of a source on both sides of a start of its archiver."""
+
+    version_on_disk: Number
+    first_version: Number
+
+
 class Source(Record):
     """One disk of one node. A node that starts without its copies becomes a new source."""
 
     node: Number
     started_ms: Number
     version: Number = 0  # only the source changes this record; it is a time, so that it also rises after a restore
+    saved_version: Number = 0  # the latest version that is known to be on its disk
+    restarts: Annotated[list[Restart], Field(max_length=MAX_RESTARTS_PER_SOURCE)] = []
     reported_ms: Number = 0
     running_since_ms: Number = 0  # when its archiver last started
     complete_until_ms: Number = 0  # each of its CDRs that ends earlier is in a segment, or in one of `gaps`
@@ -82,6 +93,23 @@ class Source(Record):
             gap.last_ms = max(gap.last_ms, last.last_ms)
         self.gaps.append(gap)
 
+    def add_restart(self, now_ms: int) -> None:
+        """Record a start of the archiver, which has just read this record from the disk."""
+        restart = Restart(version_on_disk=self.version, first_version=max(now_ms, self.version + 1))
+        self.restarts = [*self.restarts, restart][-MAX_RESTARTS_PER_SOURCE:]
+        self.version = restart.first_version
+        self.running_since_ms = now_ms
+
+    def find_restart_without(self, earlier: Source) -> Restart | None:
+        """Return the restart, if any, at which the disk lacked a version that an earlier record shows as saved.
+
+        A crash loses no saved version, so such a restart proves that the disk was rolled back.
+        """
+        for restart in self.restarts:
+            if restart.version_on_disk < earlier.saved_version < restart.first_version:
+                return restart
+        return None
+
 
 class Catalog(Record):
     """What one node knows of the cluster's CDRs."""
@@ -91,6 +119,8 @@ class Catalog(Record):
     segments: dict[SegmentName, Segment] = {}
     stored_bytes: dict[SegmentName, Number] = {}  # how much of each segment is on that node's disk
     lost_segments: set[SegmentName] = set()  # that node lacks a part of each, and so do all its peers
+    # By source, and by its first version after a rollback: its last known `complete_until_ms` before the rollback.
+    rollbacks: dict[str, dict[Number, Number]] = {}
     forgotten_gaps: set[str] = set()
     listed_since_ms: Number = 0  # segments with earlier CDRs may have been removed from `segments`
     wanted_since_ms: Number = 0  # that node stores only the segments with a later CDR
@@ -120,11 +150,26 @@ class Catalog(Record):
             self.extend_segment(name, segment)
         for source_id, source in peer.sources.items():
             known = self.sources.get(source_id)
+            if known is not None:
+                self._detect_rollback(source_id, known, source)
             if source_id == self.source_id:  # a crash may have lost a version from a time when the clock was ahead
                 self.own_source.version = max(self.own_source.version, source.version)
             elif known is None or known.version < source.version:
                 self.sources[source_id] = source
+        for source_id, rollbacks in peer.rollbacks.items():
+            for first_version, complete_until_ms in rollbacks.items():
+                self._add_rollback(source_id, first_version, complete_until_ms)
         self.forgotten_gaps |= peer.forgotten_gaps
+
+    def _detect_rollback(self, source_id: str, known: Source, received: Source) -> None:
+        """Compare two records of a source before one replaces the other. Either may be the earlier one."""
+        for earlier, later in ((known, received), (received, known)):
+            if (restart := later.find_restart_without(earlier)) is not None:
+                self._add_rollback(source_id, restart.first_version, earlier.complete_until_ms)
+
+    def _add_rollback(self, source_id: str, first_version: int, complete_until_ms: int) -> None:
+        rollbacks = self.rollbacks.setdefault(source_id, {})
+        rollbacks[first_version] = max(rollbacks.get(first_version, 0), complete_until_ms)
 
     def extend_segment(self, name: str, segment: Segment) -> None:
         """Add a segment, or what is new about it."""
@@ -141,6 +186,7 @@ class Catalog(Record):
         others = sorted(self.sources.keys() - {self.source_id}, key=lambda each: -self.sources[each].reported_ms)
         for source_id in others[MAX_SOURCES:]:
             self.listed_since_ms = max(self.listed_since_ms, self.sources.pop(source_id).reported_ms)
+            self.rollbacks.pop(source_id, None)
 
     def select_wanted(self, limit_bytes: int) -> list[str]:
         """Return the newest segments that fit into a limit, newest first, and update `wanted_since_ms`."""

@@ -19,6 +19,10 @@ _TEXT_BY_CAUSE: Final[dict[str, str]] = {
         "so calls that were in progress or had just ended between {first} and {last} may have no CDR"
     ),
     GapCause.LOST_DISK: "node {node} has lost its disk, and may have had more CDRs between {first} and {last}",
+    GapCause.ROLLED_BACK: (
+        "node {node} has returned with an earlier state of its disk, as from a snapshot, "
+        "and may have had more CDRs between {first} and {last}"
+    ),
     GapCause.LOST_SEGMENT: "some CDRs of node {node} between {first} and {last} were lost before they were copied",
     GapCause.REMOVED_NODE: "node {node} has left the cluster, and may have had more CDRs after {first}",
 }
@@ -76,12 +80,18 @@ def find_latest_sources(catalog: Catalog) -> dict[int, Source]:
 
 def find_gaps(catalog: Catalog, peers: Collection[int], now_ms: int) -> list[Gap]:
     """Return the gaps that the operator has not accepted. `peers` are the other nodes that write CDRs."""
+    return [gap for gap in _list_all_gaps(catalog, peers, now_ms) if gap.key not in catalog.forgotten_gaps]
+
+
+def _list_all_gaps(catalog: Catalog, peers: Collection[int], now_ms: int) -> list[Gap]:
     gaps = []
     for source_id, source in catalog.sources.items():
         starts = [each.started_ms for each in catalog.sources.values() if each.node == source.node]
         # What is older than a replaced disk was copied from the disk before it.
         own_gaps = [each for each in source.gaps if not each.predates_source or source.started_ms == min(starts)]
         gaps += [Gap(source_id, source.node, each.cause, each.first_ms, each.last_ms) for each in own_gaps]
+        for restarted_ms, complete_until_ms in catalog.rollbacks.get(source_id, {}).items():
+            gaps.append(Gap(source_id, source.node, GapCause.ROLLED_BACK, complete_until_ms, restarted_ms))
         if later_starts := [each for each in starts if each > source.started_ms]:
             gaps.append(Gap(source_id, source.node, GapCause.LOST_DISK, source.complete_until_ms, min(later_starts)))
         elif _has_left(catalog, source, peers, now_ms):
@@ -90,7 +100,7 @@ def find_gaps(catalog: Catalog, peers: Collection[int], now_ms: int) -> list[Gap
         segment, node = catalog.segments[name], int(name.partition("-")[0])
         gaps.append(Gap(name, node, GapCause.LOST_SEGMENT, segment.first_ms, segment.last_ms))
     # A disk that has returned can vouch for a time after its replacement.
-    return [gap for gap in gaps if gap.first_ms <= gap.last_ms and gap.key not in catalog.forgotten_gaps]
+    return [gap for gap in gaps if gap.first_ms <= gap.last_ms]
 
 
 def _has_left(catalog: Catalog, source: Source, peers: Collection[int], now_ms: int) -> bool:
@@ -98,13 +108,23 @@ def _has_left(catalog: Catalog, source: Source, peers: Collection[int], now_ms: 
     return not is_member and now_ms - source.reported_ms > SILENT_AFTER_MS
 
 
-def find_obstacles(catalog: Catalog, peers: Collection[int], period: Period, now_ms: int) -> Iterator[Obstacle]:
-    """Yield each reason why the stored segments may lack a CDR of a period."""
+def find_obstacles(
+    catalog: Catalog, peers: Collection[int], period: Period, now_ms: int, expired_before_ms: int = 0
+) -> Iterator[Obstacle]:
+    """Yield each reason why the stored segments may lack a CDR of a period.
+
+    A node's files from before `expired_before_ms` may exist without ever having been copied. A period that asks for
+    such a time fails even if the operator has accepted the gap.
+    """
     if period.from_ms < catalog.wanted_since_ms:
         since = format_time(catalog.wanted_since_ms + 999)
         yield Obstacle(f"the copies before {since} were deleted, as [dialog] cdr_copy_days or cdr_copy_bytes demands")
-    for gap in find_gaps(catalog, peers, now_ms):
-        if period.overlaps(gap.first_ms, gap.last_ms):
+    for gap in _list_all_gaps(catalog, peers, now_ms):
+        if not period.overlaps(gap.first_ms, gap.last_ms):
+            continue
+        if gap.cause == GapCause.UNLISTED_FILES and 0 < period.from_ms < expired_before_ms:
+            yield Obstacle(f"{gap.describe()}, and the period begins more than [dialog] cdr_copy_days ago")
+        elif gap.key not in catalog.forgotten_gaps:
             yield Obstacle(f"{gap.describe()}; `sipherd cdr forget-gaps` accepts that")
     sources = find_latest_sources(catalog)
     for node in sorted(set(peers) - sources.keys()):

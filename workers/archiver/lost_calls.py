@@ -22,7 +22,7 @@ def note_start(state: StoreState, table_intact_since_ms: int, now_ms: int) -> No
         state.table_loss = loss.model_copy(update={"restarted_ms": now_ms})
     state.table_intact_since_ms = table_intact_since_ms
     state.has_stopped_idle = False
-    source.running_since_ms = now_ms
+    source.add_restart(now_ms)
 
 
 def settle_table_loss(state: StoreState, dialog_peers: Collection[int], now_ms: int) -> None:

@@ -35,6 +35,8 @@ _CATALOG_INTERVAL_S: Final = 2.0
 _MIN_CATALOG_INTERVAL_S: Final = 0.2
 _SAVE_INTERVAL_S: Final = 30.0
 _MIN_SAVE_INTERVAL_S: Final = 2.0
+# After a change, saves stay frequent until they include a peer's report of its own save, which can prove a rollback.
+_FREQUENT_SAVES_S: Final = _MIN_SAVE_INTERVAL_S + _CATALOG_INTERVAL_S + 1.0
 _FILE_CHECK_INTERVAL_S: Final = 10.0
 _VERIFICATION_INTERVAL_S: Final = 3_600.0  # one segment each time
 _MESSAGES_PER_TICK: Final = 64
@@ -61,7 +63,7 @@ class Archiver:
         self._nodes_without_cdrs: set[int] = set()
         self._read_signature: object = None  # of the CDR file, when it was last read to its end
         self._catalog_sent_at = self._saved_at = self._next_file_check_at = float("-inf")
-        self._is_saved = False
+        self._changed_at = now
         self._next_verification_at = now + _VERIFICATION_INTERVAL_S
         self._verified_segment = ""
         assert context.tables.dialogs is not None
@@ -80,7 +82,8 @@ class Archiver:
         message_count = self._receive_messages(now)
         self._dialog_scan.run_if_due(now, now_ms)
         has_more = self._copy_own_cdrs(now, now_ms)
-        self._is_saved &= not self._store.has_changed
+        if self._store.has_changed:
+            self._changed_at = now
         interval_s = _MIN_CATALOG_INTERVAL_S if self._store.has_changed else _CATALOG_INTERVAL_S
         is_catalog_due = now >= self._catalog_sent_at + interval_s
         if message_count or is_catalog_due:
@@ -91,7 +94,8 @@ class Archiver:
         if is_catalog_due:
             self._send_catalog(now, now_ms)
             self._reporter.publish(now, now_ms)
-        if now >= self._saved_at + (_SAVE_INTERVAL_S if self._is_saved else _MIN_SAVE_INTERVAL_S):
+        is_settled = self._saved_at >= self._changed_at + _FREQUENT_SAVES_S
+        if now >= self._saved_at + (_SAVE_INTERVAL_S if is_settled else _MIN_SAVE_INTERVAL_S):
             self._save(now)
         return 0 if has_more or message_count == _MESSAGES_PER_TICK else _POLL_INTERVAL_MS
 
@@ -216,7 +220,7 @@ class Archiver:
             self._exchange.push(self._intake.segment_name)
 
     def _save(self, now: float) -> None:
-        self._saved_at, self._is_saved = now, True
+        self._saved_at = now
         with self._reporting_disk_errors(now):
             self._store.save()
 

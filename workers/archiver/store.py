@@ -151,7 +151,9 @@ class CopyStore:
 
     def save(self) -> None:
         """Replace the state file."""
+        self.directory.mkdir(_DIRECTORY_MODE, exist_ok=True)
         staged = create_staging_file(self.directory / STATE_FILE)
         staged.write_text(self.state.model_dump_json())
         staged.chmod(_FILE_MODE)
         install_durably(staged, self.directory / STATE_FILE)
+        self.catalog.own_source.saved_version = self.catalog.own_source.version

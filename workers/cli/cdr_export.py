@@ -21,6 +21,7 @@ from workers.archiver.completeness import (
     find_obstacles,
     format_time,
 )
+from workers.archiver.intake import DAY_MS
 from workers.archiver.store import STATE_FILE, StoreState, iter_members, read_state
 from workers.cli.cdr_merge import CdrMerger
 from workers.cluster_admin.switchover import wait_for
@@ -43,6 +44,7 @@ class _Copies:
             raise SipherdError(f"This node keeps no CDR copies, which need {needs}. Use `sipherd cdr merge FILE...`.")
         self.directory = config.dialog.cdr_copy_directory
         self.runtime_dir = config.node.runtime_dir
+        self._retention_ms = config.dialog.cdr_copy_days * DAY_MS
 
     def read_state(self) -> StoreState:
         """Return the current state, or the last one that the server has saved."""
@@ -74,7 +76,8 @@ class _Copies:
         state, now_ms = self.read_state(), wall_ms()
         if period.to_ms > now_ms:
             return state.catalog, [Obstacle("the period has not ended")]
-        return state.catalog, list(find_obstacles(state.catalog, state.peers, period, now_ms))
+        obstacles = find_obstacles(state.catalog, state.peers, period, now_ms, now_ms - self._retention_ms)
+        return state.catalog, list(obstacles)
 
     def read_cdrs(self, catalog: Catalog, period: Period, report: Callable[[Obstacle], None]) -> Iterator[CdrFields]:
         """Yield the CDRs of all segments that overlap a period, and report the files that are damaged."""

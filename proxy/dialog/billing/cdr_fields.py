@@ -113,7 +113,7 @@ class CallDetailRecord(TypedDict):
 
     inferred: NotRequired[list[Any]]
     """`answer`, `end` or both, if no message proves them: [the gateway lost the call](#agreement-with-the-carrier),
-    the server [missed the call's end](#calls-that-end-during-an-outage), or
+    a party stopped responding, the server [missed the call's end](#calls-that-end-during-an-outage), or
     [a cluster node concluded them](#cdrs-in-a-cluster)."""
 
     answer_margin: NotRequired[float]
@@ -122,4 +122,4 @@ class CallDetailRecord(TypedDict):
 
     end_basis: NotRequired[str]
     """With an inferred `end`: `last_seen` if that is the call's last recorded activity, or `isolated` if the node was
-    cut off from the network when it gave the call up."""
+    cut off from the network when it gave the call up. Otherwise it is absent."""

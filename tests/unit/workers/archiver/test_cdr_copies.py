@@ -90,6 +90,13 @@ class Node:
         self.kill()
         shutil.rmtree(self.disk)
 
+    def take_snapshot(self):
+        shutil.copytree(self.disk, self.directory / "snapshot", ignore=shutil.ignore_patterns("*.sock", "*.ring"))
+
+    def roll_back(self):
+        self.lose_disk()
+        (self.directory / "snapshot").rename(self.disk)
+
     def put(self, message):
         """Take the clusterer's part."""
         cluster, destination = self.cluster, int.from_bytes(message[1:3], "little")
@@ -300,19 +307,89 @@ def test_files_from_before_an_upgrade_are_copied_and_what_precedes_them_is_unkno
     assert second.warnings == ""
 
 
+def test_accepted_gap_does_not_complete_a_period_whose_files_were_too_old_to_copy(cluster):
+    first, second = cluster.create(starts=False)
+    for age_days in (200, 150, 120, 10):
+        recent = first.write(age_days=age_days)
+        first.rotate()
+    first.start()
+    second.start()
+    cluster.run()
+    cdr_export.forget_gaps(second.config)
+    cluster.run()
+    cluster.capsys.readouterr()
+    for node in (first, second):
+        assert "cdr_copy_days" in node.export(cluster.now_ms - 160 * DAY_MS, cluster.now_ms - 130 * DAY_MS)[1]
+        assert node.export(cluster.now_ms - 99 * DAY_MS) == (recent, "")
+
+
+def test_deleted_directory_of_a_running_node_is_filled_again(cluster):
+    first, second = cluster.create()
+    written = first.write()
+    cluster.run()
+    shutil.rmtree(second.copies)
+    assert "cannot be read" in second.export()[1]
+    cluster.run()
+    assert second.export() == (written, "")
+
+
 def test_disk_that_was_rolled_back_neither_loses_nor_overwrites_copies(cluster):
     first, second = cluster.create()
     written = first.write()
     cluster.run()
-    shutil.copytree(first.disk, first.directory / "snapshot", ignore=shutil.ignore_patterns("*.sock", "*.ring"))
+    first.take_snapshot()
     written |= first.write(5)
     cluster.run()
-    first.lose_disk()
-    (first.directory / "snapshot").rename(first.disk)
+    first.roll_back()
     first.start()
     written |= first.write(2)
     cluster.run()
     assert first.export()[0] == second.export()[0] == written
+
+
+@pytest.mark.parametrize("is_rolled_back", [True, False], ids=["rollback", "crash"])
+@pytest.mark.parametrize("is_snapshot_of_stopped_node", [True, False], ids=["stopped", "running"])
+@pytest.mark.parametrize("peer_fault", ["crash", "cut link", "one-way link"])
+@pytest.mark.parametrize("starts_alone", [1, 3])
+def test_rollback_while_the_peer_was_away_is_a_gap_and_a_crash_is_none(
+    cluster, is_rolled_back, is_snapshot_of_stopped_node, peer_fault, starts_alone
+):
+    first, second = cluster.create()
+    cluster.run()
+    if is_snapshot_of_stopped_node:
+        first.archiver.stop()
+    first.take_snapshot()
+    if is_snapshot_of_stopped_node:
+        first.start()
+    copied = first.write()
+    cluster.run(7)
+    before_ms = cluster.now_ms - 6_500
+    if peer_fault == "crash":
+        second.kill()
+    cluster.cut_links.append({1, 2})
+    cluster.run(2)
+    uncopied = first.write()
+    cluster.run(40)
+    if is_rolled_back:
+        first.roll_back()
+    for _ in range(starts_alone):
+        first.start()
+        cluster.run(40)
+    cluster.cut_links.clear()
+    if peer_fault == "crash":
+        second.start()
+    elif peer_fault == "one-way link":  # the restored node's record replaces the evidence before it gets any
+        first.archiver._exchange.send_catalog()
+    cluster.run(20)
+    for node in (first, second):
+        ids, problems = node.export()
+        assert ids == (copied if is_rolled_back else copied | uncopied)
+        assert problems.count("earlier state of its disk") == bool(problems) == is_rolled_back
+        assert node.export(to_ms=before_ms) == (copied, "")
+    cdr_export.forget_gaps(second.config)
+    cluster.run()
+    cluster.capsys.readouterr()
+    assert first.export()[1] == second.export()[1] == ""
 
 
 def test_files_that_a_restored_backup_lacks_are_no_gap(cluster):
@@ -579,4 +656,6 @@ def test_times_are_local_unless_they_have_an_offset():
     utc_ms = 1_796_083_200_000
     texts = ("2026-12-01T09:00", "2026-12-01 09:00:00", "2026-12-01T00:00Z", "2026-12-01T01:00+01:00", "1796083200")
     assert {parse_time_ms(text) for text in texts} == {utc_ms}
+    dates = ("2026-12-01Z", "2026-12-01+01:00", "2026-12-01 +01:00", "20261201+0100", "2026-12-01-05:00")
+    assert [(parse_time_ms(text) - utc_ms) / 3_600_000 for text in dates] == [0, -1, -1, -1, 5]
     assert parse_month_ms("2026-12") == (utc_ms - 9 * 3_600_000, parse_time_ms("2027-01-01"))
