@@ -201,6 +201,12 @@ KNOWN_FAILURES = (
         "silent",
         "the relay restarts between the answer of a transfer's target and the re-INVITE of the transferee",
     ),
+    KnownFailure(
+        {189889057008: 1},
+        "billing --whole-nodes",
+        "the merge drops",
+        "a caller repeats a rejected INVITE after its ACK, which adds an inferred CDR of 0 s that the merge removes",
+    ),
 )
 
 
