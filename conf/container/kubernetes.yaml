@@ -109,7 +109,7 @@ spec:
       terminationGracePeriodSeconds: 40
       initContainers:
         - name: database
-          image: &image registry.example.com/sipherd:1.3.0
+          image: &image registry.example.com/sipherd:1.4.0
           args: [db, create]
           env: &env
             - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
@@ -126,7 +126,7 @@ spec:
             - { name: state, mountPath: /var/lib/sipherd }
         # `restartPolicy` makes the next two sidecars, which start before the server and stop after it.
         - name: rtpengine
-          image: &sidecar_image registry.example.com/sipherd-ha:1.3.0
+          image: &sidecar_image registry.example.com/sipherd-ha:1.4.0
           restartPolicy: Always
           command: [/opt/sipherd/share/sipherd/rotate-rtp-ports, rtpengine]
           args:

@@ -11,7 +11,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-RELEASE_VERSION: Final = "1.3.0"  # the commit that changes it has the subject "Release VERSION"
+RELEASE_VERSION: Final = "1.4.0"  # the commit that changes it has the subject "Release VERSION"
 _SKIP_OLD_HISTORY: Final = ("--ignore-missing", "^1c34c2302")  # reading it would slow down every start
 _SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
