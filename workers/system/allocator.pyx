@@ -11,8 +11,7 @@ transparent huge page, so a growing number of transactions causes few page fault
 RLIMIT_DATA only while it is in use. Larger objects, and those that existed before
 `install_object_allocator`, stay with Python's allocator. The GIL protects all state.
 
-With Python's allocator, the benchmark's `provider-carrier` call costs 10 % more CPU time at full
-load and 3 % more at 500 CPS (measured on a busy machine, to within about 4 points).
+ARCHITECTURE.md says what it saves, and how to measure that.
 """
 
 from libc.stdint cimport uint64_t
