@@ -45,6 +45,8 @@ def fill_sipherd_database(server: MariaDb, database: str, users: Sequence[str], 
 
 def fill_kamailio_database(server: MariaDb, database: str, users: Sequence[str], root: Path = Path("/")) -> None:
     """Create the tables of the Kamailio that is installed under `root`, with the same data and a dial plan."""
+    if not (root / KAMAILIO_SCHEMA_DIR).is_dir():
+        raise SystemExit(f"{root / KAMAILIO_SCHEMA_DIR} is missing: install Debian's package kamailio-mysql-modules.")
     server.create_database(database)
     for module in ("standard", "auth_db", "usrloc", "alias_db", "avpops", "dialplan"):
         server.execute_sql((root / KAMAILIO_SCHEMA_DIR / f"{module}-create.sql").read_text(), database)
