@@ -217,12 +217,13 @@ def test_whole_directory_is_restored_with_its_access(node, tmp_path, capsys, uma
     for file in files:
         file.touch(0o640)
     os.mkfifo(directory / "pipe"), (directory / "loop").symlink_to("."), (directory / "dangling").symlink_to("gone")
+    (directory / "var-versions").mkdir(), (directory / "var-versions/old").touch()
     sipherd(node, "backup", directory / "monday")
     with closing(sqlite3.connect(files[-1])) as prices:
         prices.executescript("PRAGMA journal_mode=WAL; CREATE TABLE prices AS SELECT 7")
         sipherd(node, "backup", archive)
     left_out = capsys.readouterr().out.rpartition("Left out")[2]
-    assert all(f"/{name}: " in left_out for name in ("pipe", "loop", "dangling", "monday", "var"))
+    assert all(f"/{name}: " in left_out for name in ("pipe", "loop", "dangling", "monday", "var", "var-versions"))
     before = {path: Access.of(path) for path in (directory, directory / "data", *files)}
     shutil.rmtree(directory)
     if directory_exists:

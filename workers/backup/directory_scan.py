@@ -10,6 +10,7 @@ from typing import Final
 from workers.backup.archive import is_backup
 from workers.backup.databases import SQLITE_SUFFIXES, is_sqlite_database
 from workers.backup.libraries import find_library_directory
+from workers.cluster_admin.versions import find_version_directory
 from workers.settings.sections import Config
 from workers.system.durable_files import STAGING_SUFFIX
 
@@ -62,6 +63,8 @@ class DirectoryScan:
     def _find_directory_obstacle(self, path: Path) -> str:
         if self._config.node.runtime_dir.exists() and path.samefile(self._config.node.runtime_dir):
             return RUNTIME_DIR_NOTE
+        if (versions := find_version_directory(self._config.node.runtime_dir)).exists() and path.samefile(versions):
+            return "the earlier versions of the configuration"
         if path == self._config.dialog.cdr_copy_directory:
             return CDR_COPIES_NOTE
         if os.path.realpath(path) in map(os.path.expanduser, _SHARED_DIRECTORIES):
