@@ -24,12 +24,15 @@ _EXIT_PROBLEMS: Final = 2  # as for `cluster status`
 
 def parse_time_ms(text: str) -> int:
     """Return the Unix time in ms of a Unix time, or of an ISO 8601 date or time, which by default is local."""
-    from workers.system.iso_times import parse_iso_time
+    from workers.system.iso_times import find_time_zone_error, parse_iso_time
 
     if re.fullmatch(r"[0-9]{9,10}(\.[0-9]+)?", text):
         return round(float(text) * 1_000)
     try:
-        return max(round(parse_iso_time(text).timestamp() * 1_000), 0)
+        moment = parse_iso_time(text)
+        if moment.tzinfo is None and (error := find_time_zone_error()):
+            raise ArgumentTypeError(error)
+        return max(round(moment.timestamp() * 1_000), 0)
     except (ValueError, OverflowError):
         raise ArgumentTypeError("write 2026-12-01, 2026-12-01T08:30, 2026-12-01T08:30Z or a Unix time") from None
 

@@ -33,7 +33,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.script_lint import lint_script
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.toml_file import runtime_dir
-from workers.system.iso_times import parse_iso_time
+from workers.system.iso_times import find_time_zone_error, parse_iso_time
 from workers.system.terminal_json import terminal_safe_json
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
@@ -71,7 +71,10 @@ class ExplainOptions:
         try:
             codecs.lookup(self.encoding or "utf-8")
             if self.when:
-                parse_iso_time(self.when).timestamp()
+                moment = parse_iso_time(self.when)
+                moment.timestamp()
+                if moment.tzinfo is None:
+                    return find_time_zone_error()
         except LookupError:
             return f"unknown encoding {self.encoding}"
         except ValueError:

@@ -9,6 +9,7 @@ import random
 import shutil
 import time
 import zlib
+from argparse import ArgumentTypeError
 from contextlib import suppress
 from itertools import count
 from types import SimpleNamespace
@@ -29,6 +30,7 @@ from workers.control.node_warnings import cdr_copy_warnings
 from workers.runtime.archiver_link import NO_CDRS_MESSAGE, READ_COMMAND, THIS_NODE, send_to_archiver
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal
 from workers.settings.file import load_config
+from workers.system.iso_times import find_time_zone_error
 from workers.tables.shared_files import open_shared_tables
 from workers.timekeeper.cdr_file import CdrFile
 
@@ -659,3 +661,19 @@ def test_times_are_local_unless_they_have_an_offset():
     dates = ("2026-12-01Z", "2026-12-01+01:00", "2026-12-01 +01:00", "20261201+0100", "2026-12-01-05:00")
     assert [(parse_time_ms(text) - utc_ms) / 3_600_000 for text in dates] == [0, -1, -1, -1, 5]
     assert parse_month_ms("2026-12") == (utc_ms - 9 * 3_600_000, parse_time_ms("2027-01-01"))
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlni", "Europe", "Berlin", ":/etc/localtime.missing", "+01:00"])
+def test_local_time_in_an_unknown_zone_is_rejected(zone, monkeypatch):
+    monkeypatch.setenv("TZ", zone)
+    for parse, text in ((parse_month_ms, "2026-12"), (parse_time_ms, "2026-12-01")):
+        with pytest.raises(ArgumentTypeError, match="unknown time zone"):
+            parse(text)
+    assert parse_time_ms("2026-12-01Z") == parse_time_ms("1796083200")
+
+
+@pytest.mark.parametrize("zone", ["", "UTC", "Area/City", ":Area/City", "{}/Area/City", "CET-1CEST", "<+03>-3"])
+def test_every_form_of_a_known_zone_is_accepted(zone, tmp_path):
+    (tmp_path / "Area").mkdir()
+    (tmp_path / "Area/City").touch()
+    assert find_time_zone_error({"TZ": zone.format(tmp_path), "TZDIR": str(tmp_path)}) == ""
