@@ -12,7 +12,7 @@ import pytest
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.tutorial import insert_before_routing
 from proxy.errors import SipherdError
-from proxy.gateways.health import set_gateway_health
+from proxy.gateways.health import set_gateway_health, suspend_gateway
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import GatewayTable
 from tests.process.explain.nodes import ALICE, BOB, OFFLINE, PHONE_HOSTS, Node, shipped_set_ups
@@ -142,6 +142,21 @@ def test_skipped_gateways_have_their_reasons(node, explain):
     node.hosts_without_pings.clear()
     set_gateway_health(table, table.find_row(b"b"), False, b"", wall_ms())
     assert report["skipped"] == {"a": "at its call limit (1 in progress)", "b": "down (no answer)", "c": "disabled"}
+
+
+def test_enabling_a_gateway_ends_its_suspension(node, explain):
+    table = GatewayTable.from_shared_memory(Arena.open_shared(str(node.server.runtime_dir / "gateways.table")))
+    suspend_gateway(table, table.find_row(b"north"), 300, wall_ms())
+    for enabled, order in (("south", ["south"]), ("north", ["north", "south"])):
+        node.server.ctl("ds_set_state", "a", "carriers", enabled)
+        _, report = explain("--from", ALICE, "+4989777", "--json")
+        assert [attempt["name"] for attempt in report["attempts"]] == order
+
+
+def test_local_time_in_an_unknown_zone_is_a_usage_error(explain, monkeypatch):
+    monkeypatch.setenv("TZ", "Europe/Berlni")
+    assert "unknown time zone" in explain("--from", ALICE, BOB, "--time", "2030-12-24T18:00")[1]
+    assert explain("--from", ALICE, BOB, "--time", "2030-12-24T18:00Z")[0] == 0
 
 
 class WebService(BaseHTTPRequestHandler):

@@ -542,6 +542,8 @@ class GatewayCommands(GatewayTableCommands):
     def _set_enabled(self, entry: GatewayEntry, enabled: bool) -> None:
         override_gateway_admin_state(entry, enabled, self._cluster_wide_gateway_states, wall_ms())
         self._state_table.write_u32(self._state_row(entry), IS_DISABLED_FIELD, not enabled)
+        if enabled:  # the operator knows better than an earlier Retry-After
+            self._state_table.write_u64(self._state_row(entry), PAUSED_UNTIL_FIELD, 0)
 
     def _is_enabled(self, entry: GatewayEntry) -> bool:
         return not self._state_table.is_disabled(self._state_row(entry))
