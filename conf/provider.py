@@ -208,7 +208,8 @@ async def call_carrier(request: sipherd.Request, payer: sipherd.User, number: st
     else:
         if price and (dialog := request.dialog):
             dialog.set_variable("price", str(price))
-            if (seconds_left := 60 * (cents_left // price)) < dialog.timeout:
+            # Timeouts are checked once a second, and a late BYE must not start another minute.
+            if (seconds_left := 60 * (cents_left // price) - 3) < dialog.timeout:
                 dialog.set_timeout(seconds_left)
         request.change_uri(user=number)
         if request.to_uri.user != number and not request.transferred_by:  # a forward keeps the original callee

@@ -383,7 +383,7 @@ def test_spending_cap_ends_a_call_and_rejects_the_next_until_midnight(provider):
     provider.talk(provider.dial(MOBILE), 61)
     invite = provider.dial(MOBILE)
     rows = provider.world.worker.dialog_tracker.store.table.scan(0, 99)[0]
-    assert sorted(decode_dialog_record(*row).lifetime_s for row in rows) == [60, 180]
+    assert sorted(decode_dialog_record(*row).lifetime_s for row in rows) == [57, 177]
     provider.talk(invite, 60)
     assert provider.dial(MOBILE).line == "403 Spending cap reached"
     assert [where(provider.dial(number)) for number in (BOB, "112")] == [BOB, "north 112"]
