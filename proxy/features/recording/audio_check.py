@@ -50,10 +50,13 @@ def read_counts(response: Any, tag: bytes) -> StreamCounts | None:
         stream = own_media[b"streams"][0]
         endpoint = stream.get(b"endpoint") or {}
         has_address = bool(endpoint.get(b"port")) and endpoint[b"address"] not in (b"0.0.0.0", b"::")
+        sent = int(stream[b"stats_out"][b"packets"]) if b"stats_out" in stream else None
+        # rtpengine 10.5 sends without the flag too, and never sets it on a subscription that was made during a hold.
+        may_send = sent is None or b"send" in own_media[b"flags"]
         return StreamCounts(
             int(copied[b"packets"]),
-            int(stream[b"stats_out"][b"packets"]) if b"stats_out" in stream else None,
-            has_address and b"send" in own_media[b"flags"],
+            sent,
+            has_address and may_send,
             sum(int(each[b"packets"]) for each in others),
             int(copied.get(b"bytes", 0)),
         )
