@@ -23,6 +23,8 @@ _CHECKS_PER_MAX_GAP: Final = 3  # leaves two thirds of `max_gap` to replace a re
 _BATCH_MS: Final = 100  # the checks within this time share one wake-up of the worker
 _SECOND_OPINION_AFTER_MS: Final = 600  # the ping has been retransmitted by then
 
+GroupKey = tuple[Hashable, Hashable]  # a recorder's identity and a relay's name
+
 
 def select_interval_ms(max_gap_ms: int) -> int:
     """Return the time between the checks of a follower with this `max_gap`, in whole seconds."""
@@ -33,7 +35,7 @@ def select_interval_ms(max_gap_ms: int) -> int:
 class _Group:
     """A sentinel and its followers."""
 
-    def __init__(self, key: Hashable, sentinel: CheckSchedule) -> None:
+    def __init__(self, key: GroupKey, sentinel: CheckSchedule) -> None:
         self.key = key
         self.sentinel: CheckSchedule | None = sentinel  # None once the group is dissolved
         self.followers: dict[CheckSchedule, None] = {}  # the oldest first
@@ -44,8 +46,13 @@ class _Group:
         self.losses: list[tuple[int, Callable[[], None]]] = []
 
 
-class SentinelGroups(dict[Hashable, _Group]):
+class SentinelGroups(dict[GroupKey, _Group]):
     """The groups of one worker, in `worker.features`."""
+
+    def find_sentinel_check(self, recorder: Hashable) -> RecorderCheck | None:
+        """Return the check of a healthy session with a recorder, or None if this worker has none."""
+        sentinels = (group.sentinel for key, group in self.items() if key[0] == recorder)
+        return next((sentinel._check for sentinel in sentinels if sentinel is not None), None)
 
 
 class CheckSchedule:
@@ -95,7 +102,7 @@ class CheckSchedule:
 
     # -- membership -------------------------------------------------------------------------------
 
-    def on_routine_check(self, find_group_key: Callable[[], Hashable], check: RecorderCheck, max_gap_ms: int) -> None:
+    def on_routine_check(self, find_group_key: Callable[[], GroupKey], check: RecorderCheck, max_gap_ms: int) -> None:
         """Plan the next check of a healthy call, which has just begun one."""
         now_ms, interval_ms = self._worker.wall_ms, select_interval_ms(max_gap_ms)
         if self._check is None and interval_ms > CHECK_INTERVAL_MS:
@@ -112,7 +119,7 @@ class CheckSchedule:
             self.next_check_ms = round((now_ms + interval_ms) / _BATCH_MS) * _BATCH_MS
             self.interval_ms = self.next_check_ms - now_ms
 
-    def _join(self, group_key: Hashable, check: RecorderCheck) -> None:
+    def _join(self, group_key: GroupKey, check: RecorderCheck) -> None:
         groups = self._worker.features[SentinelGroups]
         self._check = check
         self._group = groups.get(group_key)

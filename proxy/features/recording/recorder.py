@@ -20,7 +20,7 @@ from proxy.dialog.view import DialogView, Party
 from proxy.features.b2bua.refer import derive_dialog_key_for_new_call
 from proxy.features.recording import sdp
 from proxy.features.recording.accounts import Accounts
-from proxy.features.recording.check_schedule import CHECK_TOLERANCE_MS
+from proxy.features.recording.check_schedule import CHECK_TOLERANCE_MS, SentinelGroups
 from proxy.features.recording.recorded_call import digest, update_recording
 from proxy.features.recording.recorder_check import RecorderCheck
 from proxy.features.recording.recorder_set import RecorderSet
@@ -124,6 +124,8 @@ class Recorder:
             self._close_check()
             probe = None if self._set.allows_reinvite_checks(state) else partial(self._set.probe, name, self._key)
             self.check = RecorderCheck(leg, self._accounts, self._on_change, probe)
+            if sentinel := self._worker.features[SentinelGroups].find_sentinel_check(self.identify(state)):
+                self.check.learn_from(sentinel)
         return self.check
 
     def _close_check(self) -> None:

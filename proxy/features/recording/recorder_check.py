@@ -54,6 +54,7 @@ class RecorderCheck:
         self._response_times_ms: deque[int] = deque([0], maxlen=_RESPONSE_TIME_SAMPLES)  # of the latest pings
         self.stalls_at_ms = 0  # when its silence becomes unusual; 0 unless a ping is overdue
         self._accepts_pings = False
+        self._has_ping_succeeded = False  # in this session
         self._next_refresh_ms = 0
         self._failed_pings = 0
         self.has_lost_session = False
@@ -73,7 +74,7 @@ class RecorderCheck:
     def is_routine(self) -> bool:
         """True if pings show whether the recorder has the session, and have found no fault."""
         is_in_doubt = self.has_fault or self._has_sentinel_missed_ping
-        return self._accepts_pings and not is_in_doubt and self.leg.state is LegState.IDLE
+        return self._has_ping_succeeded and not is_in_doubt and self.leg.state is LegState.IDLE
 
     @property
     def silent_ms(self) -> int:
@@ -89,6 +90,11 @@ class RecorderCheck:
     def is_unreachable(self) -> bool:
         """True if the recorder's port is closed, or something else responds in its place."""
         return self._failed_pings >= _MAX_FAILED_PINGS
+
+    def learn_from(self, sentinel: RecorderCheck) -> None:
+        """Expect what another session knows of the recorder, so that a crash before the first ping is found as soon."""
+        self._accepts_pings = sentinel._accepts_pings
+        self._response_times_ms.append(max(sentinel._response_times_ms))
 
     def share_silence_of(self, sentinel: RecorderCheck) -> None:
         """Count the overdue ping of another session as one of this session."""
@@ -158,7 +164,7 @@ class RecorderCheck:
     def _on_ping_status(self, sent_at_ms: int, status: int) -> None:
         if 200 <= status < 300:
             may_have_restarted = self._accepts_pings and self._has_missed_ping(sent_at_ms)
-            self._accepts_pings = True
+            self._accepts_pings = self._has_ping_succeeded = True
             self._forget_pings(sent_at_ms)
             self._response_times_ms.append(self._worker.wall_ms - sent_at_ms)
             if may_have_restarted:

@@ -133,6 +133,37 @@ def test_all_calls_leave_a_failed_recorder_in_time(office, any_calls, fault, sec
     assert all(0 < gap <= 3 for gap in any_calls.finish())
 
 
+def start_new_call(office, calls):
+    """Add a call whose recorder has answered, but has not been pinged yet."""
+    office.phone("new_callee", "rtp")
+    calls.append(office.phone("new_caller", "rtp").dial("new_callee"))
+    office.run(0.2)
+    assert len(office.recorders[0].open_sessions) == CALL_COUNT + 1
+    assert len(calls.count_pings()) == CALL_COUNT
+
+
+@pytest.mark.parametrize("fault", [each for each in LONGEST_GAP_BY_FAULT if each is not hangs_up])
+def test_call_leaves_a_recorder_that_fails_before_its_first_ping(office, calls, fault):
+    start_new_call(office, calls)
+    fault(office, office.recorders[0])
+    for _ in range(round(LONGEST_GAP_BY_FAULT[fault] * 10)):
+        office.run(0.1)
+    assert len(office.recorders[1].open_sessions) == CALL_COUNT + 1
+    office.wait(3)
+    assert all(0 < gap <= 3 for gap in calls.finish())
+
+
+def test_new_call_stays_with_a_recorder_that_stalls_for_a_second(office, calls):
+    start_new_call(office, calls)
+    office.run(0.5)
+    office.recorders[0].is_connected = False
+    office.run(0.5), office.run(0.5)
+    office.recorders[0].is_connected = True
+    office.wait(6)
+    assert not office.recorders[1].invites
+    assert max(calls.finish()) <= 3
+
+
 @pytest.mark.parametrize("fault", [restarts, loses_power])
 def test_follower_that_finds_the_crash_first_has_the_same_gap(office, calls, fault):
     calls.wait_for_check(2), office.wait(9), office.run(0.9)
