@@ -236,6 +236,7 @@ def on_event(*names: str, profile: str = "") -> Callable[[EventHandler], EventHa
     Args:
         names: The event types of docs/webhook.md, such as "registered" or "call_ended".
         profile: Run the handler only for calls in this dialog profile. The events of other calls then cost much less.
+            If `[dialog]` does not declare the profile, the handler never runs, and `sipherd check` warns.
 
     Raises:
         TypeError: The handler is not an `async def` with two parameters.
