@@ -92,15 +92,19 @@ class RecorderCheck:
         return self._failed_pings >= _MAX_FAILED_PINGS
 
     def learn_from(self, sentinel: RecorderCheck) -> None:
-        """Expect what another session knows of the recorder, so that a crash before the first ping is found as soon."""
+        """Copy the sentinel's OPTIONS support and response time, so that this session's first ping detects a crash."""
         self._accepts_pings = sentinel._accepts_pings
+        self._adopt_response_time(sentinel)
+
+    def _adopt_response_time(self, sentinel: RecorderCheck) -> None:
+        """Allow a slow recorder as much time as it has recently needed in the sentinel's session."""
         self._response_times_ms.append(max(sentinel._response_times_ms))
 
     def share_silence_of(self, sentinel: RecorderCheck) -> None:
         """Count the overdue ping of another session as one of this session."""
         self._silent_sentinel = sentinel
         self._has_sentinel_missed_ping = True
-        self._response_times_ms.append(max(sentinel._response_times_ms))
+        self._adopt_response_time(sentinel)
         self.on_request_sent(sentinel.waiting_since_ms)
 
     def follow_sentinel(self) -> None:
@@ -109,7 +113,7 @@ class RecorderCheck:
             return
         self._report_if_overdue()
         if sentinel._responded_at_ms > self.waiting_since_ms:
-            self._response_times_ms.append(max(sentinel._response_times_ms))
+            self._adopt_response_time(sentinel)
             self._stop_waiting()
             self.waiting_since_ms = self._pending_pings[0].sent_at_ms if self._pending_pings else 0
 

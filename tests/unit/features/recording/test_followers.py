@@ -121,16 +121,24 @@ def test_interval_is_a_third_of_max_gap(max_gap_s, interval_s):
     assert select_interval_ms(max_gap_s * 1_000) == interval_s * 1_000
 
 
-@pytest.mark.parametrize("seconds_after_ping", [0.1, 0.9])
-@pytest.mark.parametrize("fault", [each for each in LONGEST_GAP_BY_FAULT if each is not hangs_up])
-def test_all_calls_leave_a_failed_recorder_in_time(office, any_calls, fault, seconds_after_ping):
-    any_calls.wait_for_check(0), office.run(seconds_after_ping)
+each_recorder_fault = pytest.mark.parametrize("fault", [each for each in LONGEST_GAP_BY_FAULT if each is not hangs_up])
+
+
+def assert_failover_in_time(office, calls, fault, call_count):
+    """Inject a fault into the first recorder, and assert that the second one gets all calls in time."""
     fault(office, office.recorders[0])
     for _ in range(round(LONGEST_GAP_BY_FAULT[fault] * 10)):
         office.run(0.1)
-    assert len(office.recorders[1].open_sessions) == CALL_COUNT
+    assert len(office.recorders[1].open_sessions) == call_count
     office.wait(3)
-    assert all(0 < gap <= 3 for gap in any_calls.finish())
+    assert all(0 < gap <= 3 for gap in calls.finish())
+
+
+@pytest.mark.parametrize("seconds_after_ping", [0.1, 0.9])
+@each_recorder_fault
+def test_all_calls_leave_a_failed_recorder_in_time(office, any_calls, fault, seconds_after_ping):
+    any_calls.wait_for_check(0), office.run(seconds_after_ping)
+    assert_failover_in_time(office, any_calls, fault, CALL_COUNT)
 
 
 def start_new_call(office, calls):
@@ -142,15 +150,10 @@ def start_new_call(office, calls):
     assert len(calls.count_pings()) == CALL_COUNT
 
 
-@pytest.mark.parametrize("fault", [each for each in LONGEST_GAP_BY_FAULT if each is not hangs_up])
+@each_recorder_fault
 def test_call_leaves_a_recorder_that_fails_before_its_first_ping(office, calls, fault):
     start_new_call(office, calls)
-    fault(office, office.recorders[0])
-    for _ in range(round(LONGEST_GAP_BY_FAULT[fault] * 10)):
-        office.run(0.1)
-    assert len(office.recorders[1].open_sessions) == CALL_COUNT + 1
-    office.wait(3)
-    assert all(0 < gap <= 3 for gap in calls.finish())
+    assert_failover_in_time(office, calls, fault, CALL_COUNT + 1)
 
 
 def test_new_call_stays_with_a_recorder_that_stalls_for_a_second(office, calls):
