@@ -16,7 +16,7 @@ import sipherd
 
 # -- Adapt these to your country, your numbers and your prices -----------------------------------
 
-COUNTRY, AREA_CODE, TIME_ZONE = "DE", "030", "Europe/Berlin"
+COUNTRY, AREA_CODE, TIME_ZONE = "DE", "030", "Europe/Berlin"  # the server knows the emergency numbers of COUNTRY
 OURS = "+4930555"  # the prefix of our numbers
 PORTED_OUT = "ported-out"  # the user who has those of them that another provider now serves
 MOBILE = ("+4915", "+4916", "+4917")
@@ -72,6 +72,7 @@ class Service(BaseModel, frozen=True):
     barred: tuple[NumberClass, ...] = ("premium", "satellite")
     call_limit: int = Field(2, ge=0)  # concurrent calls to carriers
     daily_cents: int = Field(2000, ge=0)  # the spending cap
+    caller_id: Annotated[str, matching(r"(\+[1-9][0-9]{6,14})?", "+4930555100")] = ""  # for an extension
     location: str = Field("", pattern=f"^({'|'.join(EMERGENCY_PREFIXES)})?$")
 
 
@@ -118,6 +119,7 @@ async def route(request: sipherd.Request, caller: sipherd.User | None) -> None:
         request.change_uri(user=quote(number, safe="+"), host=callee.domain)
         if not (caller and request.is_same_domain):
             request.remove_auto_answer()  # only the callee's own tenant may switch on a speakerphone
+            await present_public_number(request)
         await call_user(request, callee)
     elif is_call and caller and (callee or not number.startswith(OURS)):
         await call_carrier(request, caller, number)
@@ -211,6 +213,9 @@ async def call_carrier(request: sipherd.Request, payer: sipherd.User, number: st
             # Timeouts are checked once a second, and a late BYE must not start another minute.
             if (seconds_left := 60 * (cents_left // price) - 3) < dialog.timeout:
                 dialog.set_timeout(seconds_left)
+        await present_public_number(request)
+        if request.transferred_by:
+            await name_diverters_publicly(request)
         request.change_uri(user=number)
         if request.to_uri.user != number and not request.transferred_by:  # a forward keeps the original callee
             request.change_to(user=number)
@@ -223,8 +228,40 @@ async def call_emergency_centre(request: sipherd.Request, caller: sipherd.User, 
     if prefix or dialled.endswith("#"):  # some adapters send the key that ends the dialling
         number = "112" if request.uri.scheme == "urn" else dialled.strip("+#")
         request.uri = f"sip:{prefix}{number}@{caller.domain}"
+    await present_public_number(request, caller)  # the centre finds the address by it, and calls it back
     await request.relay_to("carriers")
     request.table("spent").set(f"emergency {caller.aor}", 1, seconds=CALLBACK_SECONDS)
+
+
+async def present_public_number(request: sipherd.Request, caller: sipherd.User | None = None) -> None:
+    """Replace an extension in the caller ID, for a call that leaves its tenant. With `caller`, it cannot fail."""
+    if extension := EXTENSION.search(request.headers.get("P-Asserted-Identity", "")):
+        user = caller if caller and not request.transferred_by else await find_extension(request, extension)
+        if number := await find_public_number(user):
+            request.screen_caller_id(number)
+
+
+async def name_diverters_publicly(request: sipherd.Request) -> None:
+    """Replace the extensions in Diversion, because a carrier may check or bill the diverting number."""
+    values = request.headers.get_all("Diversion")
+    if any(map(EXTENSION.search, values)):
+        del request.headers["Diversion"]
+        for value in values:
+            extension = EXTENSION.search(value)
+            if extension and (number := await find_public_number(await find_extension(request, extension))):
+                value = value.replace(extension[0], f"<sip:{number}@{extension['domain']}>")
+            request.headers.add("Diversion", value, below_added=True)
+
+
+async def find_extension(request: sipherd.Request, uri: re.Match[str]) -> sipherd.User | None:
+    """Return the user whom a match of `EXTENSION` names, or None if it is of another network."""
+    user = await request.find_user(uri["name"], domain=uri["domain"])
+    return user if user and user.domain == uri["domain"].lower() else None
+
+
+async def find_public_number(user: sipherd.User | None) -> str:
+    """Return the number that stands for a user's extension outside the tenant, or "" if there is none."""
+    return user.settings.caller_id or await user.find_public_number() if user else ""
 
 
 @sipherd.on_event("call_ended", profile="caller")
@@ -306,18 +343,20 @@ def is_message_summary(request: sipherd.Request) -> bool:
 def compile_ordinary_numbers(country: str) -> re.Pattern[str]:
     """Return a pattern for a country's own numbers that cannot be premium-rate. Its group has the national number.
 
-    Those need no `phonenumbers`, which takes as long as the rest of a call. With unusual prefixes, nothing matches.
+    Those need no `phonenumbers`, which takes as long as the rest of a call. With unusual prefixes, or a country code
+    that others share, nothing matches.
     """
-    regions = phonenumbers.region_codes_for_country_code(code := phonenumbers.country_code_for_region(country))
-    plans: list[Any] = [phonenumbers.PhoneMetadata.metadata_for_region(region) for region in regions]
-    if any((plan.national_prefix_for_parsing, plan.international_prefix) != ("0", "00") for plan in plans):
+    plan: Any = phonenumbers.PhoneMetadata.metadata_for_region(country)
+    is_shared_code = len(phonenumbers.region_codes_for_country_code(plan.country_code)) > 1
+    if is_shared_code or (plan.national_prefix_for_parsing, plan.international_prefix) != ("0", "00"):
         return re.compile("(?!)")
-    not_premium = "".join(f"(?!{plan.premium_rate.national_number_pattern})" for plan in plans if plan.premium_rate)
-    national = plans[0].general_desc.national_number_pattern
-    return re.compile(rf"(?:\+{code}|0)(?=[1-9].{{4}}){not_premium}({national})", re.ASCII)
+    not_premium = f"(?!{plan.premium_rate.national_number_pattern})" if plan.premium_rate else ""
+    national = plan.general_desc.national_number_pattern
+    return re.compile(rf"(?:\+{plan.country_code}|0)(?=[1-9].{{4}}){not_premium}({national})", re.ASCII)
 
 
 ORDINARY = compile_ordinary_numbers(COUNTRY)
+EXTENSION = re.compile(r"<sip:(?!\+|[0-9]{7})(?P<name>[^@>]+)@(?P<domain>[^:;>]+)[^>]*>")  # or any name but a number
 PUBLIC_NUMBER = re.compile(r"\+[0-9]{6,15}")
 COUNTRY_PREFIX = f"+{phonenumbers.country_code_for_region(COUNTRY)}"
 
@@ -342,18 +381,26 @@ def to_e164(dialled: str, is_from_gateway: bool = False) -> str:
     return phonenumbers.format_number(number, phonenumbers.PhoneNumberFormat.E164)
 
 
+def is_foreign(number: phonenumbers.PhoneNumber) -> bool:
+    """Return True for a number of another country, even if that shares our country code, as Jamaica and Canada do."""
+    if f"+{number.country_code}" != COUNTRY_PREFIX:
+        return True
+    # Freephone and similar numbers are valid in each of those countries. A new area code is in none yet.
+    is_ours = phonenumbers.is_valid_number_for_region(number, COUNTRY)
+    return not is_ours and phonenumbers.region_code_for_number(number) not in (COUNTRY, None)
+
+
 def classify(number: str) -> set[str]:
     """Return the classes of a number, for barring and prices. There are none if it is not a public number."""
     if not PUBLIC_NUMBER.fullmatch(number):
         return {"national"} if number in SHORT_CODES else set()
-    is_foreign = not number.startswith(COUNTRY_PREFIX)
-    classes = {"international" if is_foreign else "mobile" if number.startswith(MOBILE) else "national"}
-    if number.startswith(PREMIUM):
-        classes.add("premium")
+    domestic = "mobile" if number.startswith(MOBILE) else "national"
+    classes = {"premium"} if number.startswith(PREMIUM) else set()
     if ORDINARY.fullmatch(number):
-        return classes
+        return classes | {domestic}
     parsed = phonenumbers.parse(number)
     phonenumbers.truncate_too_long_number(parsed)  # a network ignores extra digits, so they must not hide the class
+    classes.add("international" if is_foreign(parsed) else domestic)
     region = phonenumbers.region_code_for_country_code(parsed.country_code or 0)
     if phonenumbers.number_type(parsed) == phonenumbers.PhoneNumberType.PREMIUM_RATE:
         classes.add("premium")

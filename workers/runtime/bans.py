@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from proxy.limits import counters as counter_ids
@@ -15,7 +15,6 @@ from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
-from workers.settings.routing_rules import build_emergency_matcher
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
 
@@ -133,13 +132,14 @@ def create_ban_manager(
     )
 
 
-def create_flood_guard(process_context: ChildProcessContext, bans: SourceBanManager | None) -> FloodGuard | None:
-    """Create the flood guard, or return None if `[flood]` does not enable it."""
+def create_flood_guard(
+    process_context: ChildProcessContext, bans: SourceBanManager | None, is_emergency: Callable[[bytes], bool]
+) -> FloodGuard | None:
+    """Create the flood guard, or return None if `[flood]` does not enable it. `is_emergency` exempts a message."""
     sources = process_context.tables.flood_sources
     if sources is None or bans is None:
         return None
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
-    is_emergency = build_emergency_matcher(process_context.config).matches_datagram
     return FloodGuard(
         sources,
         counters,

@@ -14,6 +14,7 @@ from proxy.api.branch_hook import BranchHook
 from proxy.api.public.accounts import SettingsReader
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
+from proxy.core.emergency import EmergencyMatcher
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
@@ -49,6 +50,7 @@ class FeatureResources:
     secret: bytes
     rate_limits: RateLimitTable
     script_tables: Mapping[str, SharedKeyValueStore]
+    emergency_matcher: EmergencyMatcher
     download_certificate: Callable[[str], AsyncOperation] | None = None
     """Starts the download of a STIR/SHAKEN certificate; None leaves it to the `lookups` process."""
 
@@ -69,6 +71,7 @@ def install_reloadable_features(worker: WorkerContext, config: Config, resources
     worker.features[ProtectedMode] = ProtectedMode() if is_protected else None
     worker.features[UdpReferUsers] = UdpReferUsers(config.auth.udp_refer_users)
     apply_worker_limits(config, worker)
+    worker.emergency_call_matcher = resources.emergency_matcher
     worker.features[PolicyServices].tables = build_script_tables(config, resources.script_tables, worker)
     if LegGuard in worker.features:
         worker.features[LegGuard].mode = config.dialog.unknown_senders

@@ -7,6 +7,7 @@ the file has changed.
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -70,6 +71,12 @@ class RoutingScript:
     def local_modules(self) -> dict[Path, dict[str, object]]:
         """The namespaces of the operator's own modules that the script has imported, by file."""
         return find_local_modules(self.namespace, self.importer.modules.values())
+
+    @property
+    def country(self) -> str:
+        """The script's constant `COUNTRY` if that is a code of ISO 3166, such as "GB"; else ""."""
+        code = self.namespace.get("COUNTRY")
+        return code.upper() if isinstance(code, str) and re.fullmatch("[A-Za-z]{2}", code) else ""
 
     @property
     def on_branch(self) -> BranchHandler | None:

@@ -66,8 +66,8 @@ class RoutingSettings(SettingsSection):
         "esnet",
     )
     """How emergency calls are recognised: dialled numbers, service URNs (RFC 5031) and
-    Resource-Priority namespaces (RFC 4412). These calls bypass overload control, rate limits and
-    flood protection.
+    Resource-Priority namespaces (RFC 4412). If the policy has a constant such as `COUNTRY = "GB"`, that
+    country's emergency numbers count too. These calls bypass overload control, rate limits and flood protection.
     """
 
 

@@ -5,6 +5,7 @@ authentication rules and the matcher for emergency numbers.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 
 from proxy.core.context import WorkerContext
 from proxy.core.emergency import EmergencyMatcher
@@ -17,12 +18,12 @@ from proxy.shm.process_table import Counters
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID
+from workers.settings.emergency_numbers import list_emergency_numbers
 from workers.settings.sections import Config
 
 
 def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
-    """Apply the settings for timers, the transaction limit, 503 responses and emergency numbers."""
-    worker.emergency_call_matcher = build_emergency_matcher(config)
+    """Apply the settings for timers, the transaction limit and 503 responses."""
     worker.timer_c_s = float(config.limits.timer_c_seconds)
     worker.dns_failover_timeout_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
@@ -34,9 +35,11 @@ def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     worker.transaction_layer.capacity = config.limits.transactions
 
 
-def build_emergency_matcher(config: Config) -> EmergencyMatcher:
-    """Return the matcher for the emergency numbers and URNs in `[routing] emergency`."""
-    return EmergencyMatcher([name.encode() for name in config.routing.emergency])
+@lru_cache(4)
+def build_emergency_matcher(listed: tuple[str, ...], country: str) -> EmergencyMatcher:
+    """Return the matcher for a country's emergency numbers, and for what `[routing] emergency` has `listed`."""
+    national = list_emergency_numbers(country) if country else ()
+    return EmergencyMatcher([name.encode() for name in dict.fromkeys((*national, *listed))])
 
 
 def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters) -> Ratelimit:

@@ -16,11 +16,13 @@ import orjson
 from proxy.errors import ShmError
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
+    NUMBER_RECORD,
     STATE_KEY,
     USER_RECORD,
     DirectoryRecords,
     DirectoryState,
     ValuesByDomain,
+    is_public_number,
 )
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.batch_scan import iter_batches
@@ -37,7 +39,7 @@ from workers.storage.aliases import UserAddress
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
-from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
+from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page, to_number_row
 from workers.storage.directory_writes import FULL_READ_INTERVAL_SHARE, try_write_record
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.trunk_loader import TrunkLoader
@@ -208,22 +210,41 @@ class DirectoryLoader:
         """Copy the rows after the last one read; return True if there may be more."""
         rows = read_page(self._databases, kind, self._last_ids[kind])
         for row in rows:
-            key = self._confirm(records, kind, row)
-            if (values := records.read(key)).get(row.domain) != row.value:
-                self._store(records, key, values | {row.domain: row.value})
+            self._copy_row(records, kind, row)
+            if kind == ALIAS_RECORD and (number := to_number_row(row)) and self._is_first_number(records, number):
+                self._copy_row(records, NUMBER_RECORD, number)
             self._last_ids[kind] = row.id
         return len(rows) == ROWS_PER_PAGE
 
+    def _copy_row(self, records: DirectoryRecords, kind: bytes, row: DirectoryRow) -> None:
+        key = self._confirm(records, kind, row)
+        if (values := records.read(key)).get(row.domain) != row.value:
+            self._store(records, key, values | {row.domain: row.value})
+
+    def _is_first_number(self, records: DirectoryRecords, row: DirectoryRow) -> bool:
+        """Return True if the directory has no public number for a user, or the running full read has not met one."""
+        key = records.build_key(NUMBER_RECORD, row.name, row.domain)
+        is_unconfirmed = self._confirmed is not None and hash((key, row.domain)) not in self._confirmed
+        return is_unconfirmed or row.domain not in records.read(key)
+
     def _read_addresses(self, records: DirectoryRecords, addresses: Iterable[UserAddress]) -> None:
         normalized = [(name, normalize_domain(domain.encode()).decode()) for name, domain in addresses]
+        old_owners = _list_owners(records, normalized)
         for kind in _KINDS:
-            found: dict[bytes, ValuesByDomain] = defaultdict(dict)
-            found |= {records.build_key(kind, *address): {} for address in normalized}
-            for row in read_named_rows(self._databases, kind, sorted({name for name, _ in normalized})):
-                found[self._confirm(records, kind, row)][row.domain] = row.value
-            for key, values in found.items():
-                if values != records.read(key):
-                    self._store(records, key, values)
+            self._read_records(records, kind, normalized)
+        owners = sorted(old_owners | _list_owners(records, normalized))
+        self._changed.update(owners)  # if the database fails now, the aliases no longer lead to their old owners
+        for chunk in split_into_write_chunks(owners + [each for each in normalized if not is_public_number(each[0])]):
+            self._read_records(records, NUMBER_RECORD, chunk)
+
+    def _read_records(self, records: DirectoryRecords, kind: bytes, addresses: Sequence[UserAddress]) -> None:
+        found: dict[bytes, ValuesByDomain] = defaultdict(dict)
+        found |= {records.build_key(kind, *address): {} for address in addresses}
+        for row in read_named_rows(self._databases, kind, sorted({name for name, _ in addresses})):
+            found[self._confirm(records, kind, row)][row.domain] = row.value
+        for key, values in found.items():
+            if values != records.read(key):
+                self._store(records, key, values)
 
     def _confirm(self, records: DirectoryRecords, kind: bytes, row: DirectoryRow) -> bytes:
         """Return the key of a row, and protect the row from the removal at the end of a running full read."""
@@ -242,6 +263,13 @@ class DirectoryLoader:
             if (state := records.read_state()) is not None:
                 _write(records, STATE_KEY, state._replace(is_complete=False))
         _write(records, key, None)
+
+
+def _list_owners(records: DirectoryRecords, aliases: Iterable[UserAddress]) -> set[UserAddress]:
+    """Return the users who have one of these aliases as a public number, according to the directory."""
+    keys = [records.build_key(ALIAS_RECORD, name, domain) for name, domain in aliases if is_public_number(name)]
+    owners = (owner.rpartition("@") for key in keys for owner in records.read(key).values())
+    return {(name, domain) for name, _, domain in owners if not is_public_number(name)}
 
 
 def _write(records: DirectoryRecords, key: bytes, content: DirectoryState | None) -> None:

@@ -10,7 +10,7 @@ import orjson
 from sqlalchemy import BigInteger, Connection, Select, String, bindparam, select, update
 
 from proxy.errors import SipherdError
-from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD
+from proxy.features.auth.directory_records import ALIAS_RECORD, NUMBER_RECORD, USER_RECORD, is_public_number
 from proxy.features.auth.user_settings import merge_settings
 from proxy.limits.bounds import MAX_USER_SETTINGS_BYTES
 from proxy.registrar.domains import normalize_domain
@@ -32,7 +32,12 @@ _ALL_ROWS: Final[dict[bytes, Select[Any]]] = {
         _aliases.id, _aliases.alias_username, _aliases.alias_domain, _aliases.username, _aliases.domain
     ),
 }
-_NAME_COLUMNS: Final = {USER_RECORD: _users.username, ALIAS_RECORD: _aliases.alias_username}
+_ALL_ROWS[NUMBER_RECORD] = _ALL_ROWS[ALIAS_RECORD].order_by(_aliases.id)
+_NAME_COLUMNS: Final = {
+    USER_RECORD: _users.username,
+    ALIAS_RECORD: _aliases.alias_username,
+    NUMBER_RECORD: _aliases.username,
+}
 _PAGES: Final = {
     kind: _ALL_ROWS[kind].where(column > bindparam("after", type_=BigInteger())).order_by(column).limit(ROWS_PER_PAGE)
     for kind, column in ((USER_RECORD, _users.id), (ALIAS_RECORD, _aliases.id))
@@ -47,7 +52,7 @@ class MissingSettingsColumn(SipherdError):
 
 
 class DirectoryRow(NamedTuple):
-    """A user, whose `value` is the stored settings, or an alias, whose `value` is the owner's AoR."""
+    """A user with the stored settings or a public number as its `value`, or an alias with its owner's AoR."""
 
     id: int
     name: str
@@ -60,8 +65,15 @@ def read_page(databases: DatabaseSet, kind: bytes, after_id: int) -> list[Direct
     return _fetch(databases, kind, _PAGES[kind], after=after_id)
 
 
+def to_number_row(alias: DirectoryRow) -> DirectoryRow | None:
+    """Return the owner of an alias with that as its public number. None: it is none, or the owner's name is one."""
+    name, _, domain = alias.value.rpartition("@")
+    is_needed = is_public_number(alias.name) and not is_public_number(name)
+    return DirectoryRow(alias.id, name, domain, alias.name) if is_needed else None
+
+
 def read_named_rows(databases: DatabaseSet, kind: bytes, names: Sequence[str]) -> list[DirectoryRow]:
-    """Return the users or aliases with these names, in any domain. Case matters, even if the database ignores it."""
+    """Return the rows of a kind with these names, in any domain. Case matters, even if the database ignores it."""
     try:
         values = {f"name{number}": name for number, name in enumerate(names)}
         rows = _fetch(databases, kind, _select_by_name(kind, len(names)), **values)
@@ -85,12 +97,16 @@ def _fetch(databases: DatabaseSet, kind: bytes, query: Select[Any], **values: An
         if kind == USER_RECORD:
             raise
         return []  # `dbaliases` is optional
+    if kind == USER_RECORD:
+        return list(_parse_users(columns, rows))
+    aliases = [
+        DirectoryRow(row_id, column_text(alias), _domain(host), f"{column_text(name)}@{_domain(domain)}")
+        for row_id, alias, host, name, domain in rows
+    ]
     if kind == ALIAS_RECORD:
-        return [
-            DirectoryRow(row_id, column_text(alias), _domain(host), f"{column_text(name)}@{_domain(domain)}")
-            for row_id, alias, host, name, domain in rows
-        ]
-    return list(_parse_users(columns, rows))
+        return aliases
+    numbers = filter(None, map(to_number_row, reversed(aliases)))
+    return list({(row.name, row.domain): row for row in numbers}.values())  # each user's first one
 
 
 def _parse_users(columns: Sequence[str], rows: Sequence[Any]) -> Iterator[DirectoryRow]:

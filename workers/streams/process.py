@@ -23,6 +23,7 @@ from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
 from workers.runtime.bans import create_ban_manager, create_flood_guard
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
+from workers.runtime.emergency import read_emergency_matcher
 from workers.settings.certificates import TlsContexts, stat_tls_files
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
@@ -199,7 +200,9 @@ class StreamTransportProcess:
 def _create_flood_guard(process_context: ChildProcessContext) -> FloodGuard | None:
     # A proxy that does not report its clients' addresses must not be banned for their sum.
     bans = create_ban_manager(process_context, also_trusted=process_context.config.streams.proxies)
-    return create_flood_guard(process_context, bans)
+    return create_flood_guard(
+        process_context, bans, lambda data: read_emergency_matcher(process_context).matches_datagram(data)
+    )
 
 
 def build_stream_limits(config: Config) -> ConnectionLimits:

@@ -35,7 +35,7 @@ TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
 DIALPLAN_CACHED_TABLE_ID: Final = 2
 _TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 _CACHE_ENTRIES_PER_USER: Final = 1.5  # aliases and unknown names need entries too
-_DIRECTORY_RECORDS_PER_USER: Final = 3  # the user and two aliases
+_DIRECTORY_RECORDS_PER_USER: Final = 3  # the user, and two aliases or an alias and its public number
 _MIN_TRUNK_RECORDS: Final = 1_000
 
 FileT = TypeVar("FileT", NonceTable, SharedDatabaseTableCache)

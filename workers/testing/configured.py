@@ -31,7 +31,7 @@ from workers.runtime.features import FeatureResources, install_fixed_features, i
 from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import registrar_options
-from workers.settings.routing_rules import build_script_tables
+from workers.settings.routing_rules import build_emergency_matcher, build_script_tables
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.tables.limits import build_rate_limit_intervals
@@ -97,7 +97,9 @@ def apply_config(
         LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
     )
     install_fixed_features(worker, config, stored_requests, os.getpid())
-    resources = FeatureResources(SIGNING_SECRET, pipes, files, fake_certificate_download(config.stir, worker))
+    emergency = build_emergency_matcher(config.routing.emergency, fake_worker.script.country)
+    download = fake_certificate_download(config.stir, worker)
+    resources = FeatureResources(SIGNING_SECRET, pipes, files, emergency, download)
     install_reloadable_features(worker, config, resources)
 
 

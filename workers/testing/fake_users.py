@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.features.auth.directory_records import USER_RECORD
+from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD, is_public_number
 from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, SUBSCRIBER_QUERY_KIND, encode_user_flags
 from proxy.features.auth.user_settings import decode_settings, merge_settings
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
@@ -66,9 +66,14 @@ class FakeUsers:
         elif kind == QueryKind.CHANGE_USER_SETTINGS:
             rows = self._change_settings(*texts)
         else:
-            values = self._find_users(*texts[1:3]) if fields[0] == USER_RECORD else self._find_aliases(texts[1])
+            values = self._read_record(fields[0], *texts[1:3])
             rows = [[each.encode(), value.encode()] for each, value in values.items() if texts[3] or each == texts[2]]
         pending.finish(FakeQueryResult(QueryStatus.UNAVAILABLE if rows is None else QueryStatus.ANSWERED, rows or []))
+
+    def _read_record(self, kind: bytes | None, name: str, domain: str) -> dict[str, str]:
+        if kind == USER_RECORD:
+            return self._find_users(name, domain)
+        return self._find_aliases(name) if kind == ALIAS_RECORD else self._find_numbers(name)
 
     def _find(self, name: str, domain: str) -> str | None:
         """Return the key of a user in `passwords`. An empty domain matches any."""
@@ -90,6 +95,13 @@ class FakeUsers:
     def _find_aliases(self, name: str) -> dict[str, str]:
         aliases = [alias for alias in self.aliases if alias.startswith(f"sip:{name}@")]
         return {alias.rpartition("@")[2]: self.aliases[alias].removeprefix("sip:") for alias in aliases}
+
+    def _find_numbers(self, name: str) -> dict[str, str]:
+        return {
+            owner.rpartition("@")[2]: number
+            for alias, owner in reversed(self.aliases.items())
+            if owner.startswith(f"sip:{name}@") and is_public_number(number := alias[len("sip:") :].rpartition("@")[0])
+        }
 
     def _change_settings(self, name: str, domain: str, changes: str) -> list[FieldValues] | None:
         if self._find(name, domain) is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from proxy.core.local_names import ServerIdentity
@@ -9,6 +10,7 @@ from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import create_ban_manager, create_flood_guard
+from workers.runtime.emergency import publish_country
 from workers.runtime.features import FeatureResources, install_policy, install_reloadable_features
 from workers.settings.registrar_rules import (
     advertised_addresses,
@@ -16,6 +18,7 @@ from workers.settings.registrar_rules import (
     configured_domains,
     local_host_names,
 )
+from workers.settings.routing_rules import build_emergency_matcher
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.ip_routes import create_listener_selector
 from workers.udp.overload import build_overload_rules
@@ -39,13 +42,14 @@ class PreparedWorkerConfig:
         self.server_identity = build_server_identity(process_context)
         self.registrar_rules = build_registrar_rules(process_context)
         self.ban_manager = create_ban_manager(process_context)
-        self.flood_guard = create_flood_guard(process_context, self.ban_manager)
+        self.emergency = build_emergency_matcher(process_context.config.routing.emergency, policy_script.country)
+        self.flood_guard = create_flood_guard(process_context, self.ban_manager, self.emergency.matches_datagram)
 
     def apply_to_worker(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         """Install the settings and the policy's handlers in a worker and its event loop."""
         process_context, config = self.process_context, self.process_context.config
         tables = process_context.tables
-        resources = FeatureResources(process_context.secret, tables.rate_limits, tables.script_tables)
+        resources = FeatureResources(process_context.secret, tables.rate_limits, tables.script_tables, self.emergency)
         install_reloadable_features(worker, config, resources)
         install_policy(worker, loop.proxy_core, self.policy_script)
         worker.features[GatewayAndTrustedAddresses].set_cluster_hosts(_peer_hosts(process_context))
@@ -55,6 +59,7 @@ class PreparedWorkerConfig:
         services.bans = self.ban_manager
         services.custom_counters = PolicyCounters(process_context.tables.policy_counters, config.metrics.counters)
         loop.set_flood_guard(self.flood_guard)
+        loop.once_per_second_tasks.append(partial(publish_country, process_context, self.policy_script.country))
         anycast_router = setup_anycast_router(process_context, worker)
         for sock in loop.sockets:
             sock.anycast_router = anycast_router

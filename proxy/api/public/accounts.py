@@ -1,4 +1,4 @@
-"""The implementation of `find_user()`, `User.settings` and `User.change()`."""
+"""The implementation of `find_user()`, and of the members of `User` that need the directory."""
 
 from __future__ import annotations
 
@@ -81,6 +81,17 @@ class Account:
         self._entry = await _require_directory(self._worker).store_settings(entry, changes)
         self._settings = None
         self._worker.counters.add(USER_SETTINGS_CHANGES, 1)
+
+    async def find_public_number(self) -> str:
+        """Return the user's public number, or "". An emergency call goes on without it if the database is down."""
+        runner = self._worker.running_policy
+        try:
+            entry = self._require_entry()
+            return await _require_directory(self._worker).find_public_number(entry.name, entry.domain)
+        except DirectoryUnavailable:
+            if isinstance(runner, ProxyRequest) and runner.is_emergency:
+                return ""
+            raise
 
     def _require_reader(self) -> SettingsReader:
         if (reader := self._worker.features.get(SettingsReader)) is None:

@@ -255,6 +255,19 @@ class User:
         awaitable: Awaitable[None] = self._require_account().change(settings)
         return awaitable
 
+    def find_public_number(self) -> Awaitable[str]:
+        """Return the number by which the user is called from outside the tenant, or "" if there is none.
+
+        That is the user's name if it is a public number, and otherwise the first such alias that was added. If it is
+        not cached and the database is down, the request gets 503; an emergency call gets "" instead.
+
+        Example:
+            if user := await request.find_user("100"):
+                request.screen_caller_id(await user.find_public_number())
+        """
+        awaitable: Awaitable[str] = self._require_account().find_public_number()
+        return awaitable
+
     def _require_account(self) -> Any:
         if self._account is None:
             raise RuntimeError("settings need @sipherd.user_settings, and a user from authorize() or find_user()")

@@ -15,6 +15,7 @@ from proxy.core.context import WorkerContext
 from proxy.errors import RejectedWithoutDatabase
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
+    NUMBER_RECORD,
     USER_RECORD,
     DirectoryRecords,
     ValuesByDomain,
@@ -98,6 +99,16 @@ class UserDirectory:
     async def find_user(self, name: str, domain: str) -> DirectoryEntry | None:
         """Return the user with an AoR, or None. Raise DirectoryUnavailable if a query fails."""
         return self._select_user(name, domain, await self._read(USER_RECORD, name, domain))
+
+    async def find_public_number(self, name: str, domain: str) -> str:
+        """Return a user's name if that is a public number, else the first such alias, else "".
+
+        Raise DirectoryUnavailable if a query fails.
+        """
+        if is_public_number(name):
+            return name
+        numbers = await self._read(NUMBER_RECORD, name, domain)
+        return numbers.get(domain, "") if self._use_domain else min(numbers.values(), default="")
 
     def get_user(self, name: str, domain: str) -> DirectoryEntry | None:
         """Return the user with an AoR without waiting; None if the directory lacks that user, or may be outdated."""

@@ -4,7 +4,8 @@ The cache of credentials holds what was looked up, so it cannot tell that a numb
 complete, and can. Only the storage process writes it (workers/storage/directory_loader.py).
 
 A key is the kind of record and a name. A short name is followed by its domain, because every tenant may have it. The
-payload is a JSON object by domain: of a user's settings as they are stored, or of the AoR of an alias's owner.
+payload is a JSON object by domain: of a user's settings as they are stored, of the AoR of an alias's owner, or of a
+user's public number.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from proxy.shm.directory_table import DirectoryTable
 
 USER_RECORD: Final = b"s"
 ALIAS_RECORD: Final = b"a"
+NUMBER_RECORD: Final = b"n"  # the first public alias of a user whose name is no public number
 STATE_KEY: Final = b"@state"
 _MIN_DIGITS_WITHOUT_PLUS: Final = 7
 

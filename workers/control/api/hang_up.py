@@ -13,8 +13,8 @@ from proxy.errors import BadMessage, CorruptRecord
 from proxy.registrar.domains import Domains
 from proxy.sip.uri import parse_uri
 from workers.control.commands.dialog_base import DialogCommandBase
+from workers.runtime.emergency import read_emergency_matcher
 from workers.settings.registrar_rules import build_registrar_rules
-from workers.settings.routing_rules import build_emergency_matcher
 
 
 class UserCallTerminator(DialogCommandBase):
@@ -23,7 +23,7 @@ class UserCallTerminator(DialogCommandBase):
     def end_calls(self, aors: Iterable[str]) -> None:
         """End the calls that these AoRs have made, forwarded, transferred or received, except emergency calls."""
         users = {unquote_to_bytes(aor.removeprefix("sip:")) for aor in aors}
-        matcher = build_emergency_matcher(self._process_context.config)
+        matcher = read_emergency_matcher(self._process_context)
         domains = build_registrar_rules(self._process_context).domains
         for dialog in self._iter_dialogs():
             with suppress(CorruptRecord, BadMessage):

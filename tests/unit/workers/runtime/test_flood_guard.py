@@ -282,7 +282,7 @@ def test_displaced_sources_are_counted(flood):
 def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
     from workers.udp.datagrams import is_dropped_by_flood_guard
 
-    assert create_flood_guard(context, create_ban_manager(context)) is None
+    assert create_flood_guard(context, create_ban_manager(context), bool) is None
     settings = {
         "enabled": True,
         "reqs_density_per_unit": 3,
@@ -295,7 +295,7 @@ def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
     (other := tmp_path / "elsewhere").mkdir()
     elsewhere = config.node.model_copy(update={"runtime_dir": other})
     context.tables = open_shared_tables(context.config.model_copy(update={"node": elsewhere}), log)
-    guard = create_flood_guard(context, create_ban_manager(context))
+    guard = create_flood_guard(context, create_ban_manager(context), lambda _: False)
     assert guard is not None
     guard.now_ms = 1
     assert sum(is_dropped_by_flood_guard(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 0

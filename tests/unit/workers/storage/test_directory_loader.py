@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD
+from proxy.features.auth.directory_records import ALIAS_RECORD, NUMBER_RECORD, USER_RECORD
 from proxy.limits.counters import INVALID_USER_SETTINGS
 from tests.support.storage.sqlite_database import empty_database
 from workers.control.node_warnings import UserDirectoryWatch
@@ -96,6 +96,27 @@ def test_announced_change_is_never_undone_by_a_running_full_read(node):
         node.now += chance.choice([0, 2, FULL_READ_S])
         node.loader.tick(node.now)
         assert {(kind, each): node.get(*each, kind) for kind, each in expected} == expected
+
+
+@pytest.mark.parametrize("use_domain", [True, False])
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_public_number_is_the_first_public_alias_that_a_user_still_has(node, is_announced):
+    chance, owners = random.Random(1), {}
+    node.run()
+    for _ in range(150):
+        alias, owner = chance.choice(["21", "+49301", "+49302", "+49303", "4930333"]), chance.choice([None, "1", "2"])
+        node.write(ALIAS_RECORD, alias, "a", owner)
+        owners.pop(alias, None)
+        owners[alias] = owner
+        if is_announced:
+            node.loader.mark_changed([(alias, "a")])
+            node.now += chance.choice([0, 2, FULL_READ_S])
+            node.loader.tick(node.now)
+        else:
+            node.run(FULL_READ_S)
+        for user in "12":
+            expected = next((alias for alias, owner in owners.items() if owner == user and alias != "21"), None)
+            assert node.get(user, "", NUMBER_RECORD) == expected
 
 
 def test_changes_by_sql_are_found_new_rows_within_seconds(node):
