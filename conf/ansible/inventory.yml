@@ -9,6 +9,3 @@ sipherd:
     sipherd_policy: "{{ playbook_dir }}/../provider.py"
     sipherd_virtual_ip: 192.0.2.100
     sipherd_carrier_password: secret
-    sipherd_test_users: # the caller and the callee of the test call, with their passwords
-      "+4930555100@example.com": secret-1
-      "+4930555101@example.com": secret-2

@@ -102,15 +102,7 @@
       delay: 2
       changed_when: false
 
-    - name: Add the test users
-      when: inventory_hostname == source
-      ansible.builtin.command: { cmd: "sipherd user add {{ item }} --json", stdin: "{{ sipherd_test_users[item] }}" }
-      loop: "{{ sipherd_test_users | list }}"
-      register: user
-      changed_when: (user.stdout | from_json).changed
-      no_log: true
-
     - name: Place a test call
       when: inventory_hostname == source
-      ansible.builtin.command: sipherd test-call {{ sipherd_test_users | join(' ') }}
+      ansible.builtin.command: sipherd test-call
       changed_when: false

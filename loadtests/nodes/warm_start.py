@@ -54,7 +54,7 @@ def main() -> None:
     use_pure_python_unless_fully_compiled()
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_lint import reject_missing_awaits
+    from workers.settings.script_lint import lint_script
     from workers.settings.value_types import SettingsSection
 
     for path in PROJECT_ROOT.glob("workers/*/process.py"):
@@ -64,7 +64,7 @@ def main() -> None:
     # checking a policy once loads the API information that checks need
     policy = PROJECT_ROOT / "conf/routing.py"
     code = compile_script(policy)
-    reject_missing_awaits(code, run_script(code, policy), policy)
+    lint_script(code, run_script(code, policy), policy)
     faulthandler.register(signal.SIGVTALRM)
     # setproctitle locates the title area once, from the initial environment
     setproctitle("warm start")

@@ -21,10 +21,11 @@ NAMES = [*(f"{kind}-{number}.toml" for kind in PAIRS for number in (1, 2)), "sit
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """A copy of the examples, with a generated cluster key."""
+    """A copy of the examples, with a generated cluster key and a secret."""
     copy = tmp_path / "a" / "b" / "cluster"
     shutil.copytree(EXAMPLES, copy)
     keys.generate_key_pair(copy / "cluster.key")
+    (copy / "node.secret").write_text("9f3c" * 16)
     return copy
 
 

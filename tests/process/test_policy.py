@@ -63,6 +63,17 @@ def test_policy_with_unawaited_authorize_does_not_start(make_server: ServerFacto
     assert f"{script}:2: request.authorize() is never awaited" in server.log
 
 
+def test_start_rejects_every_error_that_check_reports(make_server: ServerFactory) -> None:
+    server = make_server(SETTINGS.replace("[log]", '[routing]\nscript = "policy.py"\n[log]'), "sip")
+    script = server.directory / "policy.py"
+    script.write_text(
+        "import sipherd\n@sipherd.on_request('INVTE')\nasync def call(request):\n"
+        "    await request.relay_to('north')\n    nothing()\n"
+    )
+    assert server.launch().wait() == 1
+    assert [line for line in (2, 4, 5) if f"{script}:{line}: " not in server.log] == []
+
+
 def busy(server: Server) -> bool:
     """Return True once the server has received a request."""
     return bool(server.ctl("get_statistics", "rcv_requests")["core:rcv_requests"])

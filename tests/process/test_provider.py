@@ -25,7 +25,7 @@ from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import GUIDE, NORTH, SOUTH, VOICEMAIL, Machine, section_steps
 
 SECOND_SERVER_SECTION = "A second server"
-TEST_CALL = re.findall(r"(?m)^    (sipherd test-call .*)", GUIDE)[0]
+TEST_CALL = "sipherd test-call +4930555100 +4930555101"
 
 
 @pytest.fixture
@@ -55,13 +55,15 @@ def call(machine: Machine, number: str) -> int:
 
 def check_test_call(machine: Machine) -> None:
     """Run the test call as it is, with a suspended callee, and with one whose voicemail answers."""
-    report = machine.run(TEST_CALL)
+    users = machine.run("sipherd user list")
+    report = machine.run("sipherd test-call")
+    assert machine.run("sipherd user list") == users
     assert re.findall(r"(?m)^(Call|Audio|CDR) +(.*)", report) == [
         ("Call", "answered"),
         ("Audio", "in both directions, without a relay"),
         ("CDR", "written"),
     ]
-    assert "+4930555101" not in machine.run("sipherd ctl ul_dump")
+    assert "test-call" not in machine.run("sipherd ctl ul_dump")
     with closing(SharedUdpTransport()) as transport:  # a further phone of the callee, which answers too
         contact = f"sip:other@{AutoReplyUserAgent('other', transport).hostport}"
         machine.run(f"sipherd ctl ul_add location +4930555101@example.com {contact} 60")

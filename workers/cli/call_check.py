@@ -6,17 +6,19 @@ import asyncio
 import io
 import secrets
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing, redirect_stderr, redirect_stdout, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout, suppress
 from ipaddress import ip_address
-from typing import Final
+from typing import Any, Final
 
 from proxy.errors import SipherdError
 from workers.cli.cdr_export import export_period
+from workers.cli.user_subcommands import send_quietly
 from workers.cluster_admin.status import read_status
 from workers.cluster_admin.switchover import call_server, wait_for
 from workers.demo.account_phone import AccountPhone
 from workers.provisioning.credentials import read_credentials
+from workers.provisioning.user_commands import UserAccount
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 
@@ -24,6 +26,21 @@ _READY_TIMEOUT_S: Final = 30.0  # a node that has just joined is still copying t
 _TALK_S: Final = 1.0
 _CDR_TIMEOUT_S: Final = 30
 _CDR_TAIL_BYTES: Final = 16 << 20
+
+
+class _WarningsOnly:
+    """The `Report` of a temporary user's changes."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self.fields: dict[str, Any] = {"changed": False}
+        self._say = say
+
+    def say(self, text: str) -> None:
+        """Omit a result."""
+
+    def warn(self, text: str) -> None:
+        """Print a warning."""
+        self._say(f"{'Test users':<13} {text}")
 
 
 class CallCheck:
@@ -39,12 +56,14 @@ class CallCheck:
         self._server = listeners[0].host, listeners[0].port
 
     def run(self, caller: str, callee: str) -> bool:
-        """Make all checks, and return True if they pass."""
+        """Make all checks, and return True if they pass. A temporary user replaces an empty name."""
         call_server(self._config.node.runtime_dir, "uptime")  # says so if the server is not running
         if self._config.cluster.sharing_tag_names:
             self._check_failover()
         started_ms = wall_ms()
-        call_id = asyncio.run(self._run_phones(self._create_phone(caller), self._create_phone(callee)))
+        with ExitStack() as stack:
+            users = [user or stack.enter_context(self._using_temporary_user()) for user in (caller, callee)]
+            call_id = asyncio.run(self._run_phones(*map(self._create_phone, users)))
         if call_id and self._config.dialog.cdr_file:
             is_written = wait_for(lambda: self._has_cdr(call_id, started_ms), _CDR_TIMEOUT_S)
             self._report("CDR", is_written, "written" if is_written else f"none within {_CDR_TIMEOUT_S} s")
@@ -66,6 +85,19 @@ class CallCheck:
 
         problems = [] if wait_for(lambda: not list_problems(), _READY_TIMEOUT_S) else list_problems()
         self._report("Failover", not problems, "; ".join(problems) or "would succeed")
+
+    @contextmanager
+    def _using_temporary_user(self) -> Iterator[str]:
+        name = f"test-call-{secrets.token_hex(4)}"
+        if not (self._config.auth.enabled and self._config.storage.sql_urls):
+            yield name
+            return
+        account = UserAccount(self._config, send_quietly, name, _WarningsOnly(self._say))
+        try:
+            account.add(secrets.token_hex(16), is_pbx=False, is_forced=False)
+            yield name
+        finally:
+            account.remove()
 
     def _create_phone(self, user: str) -> AccountPhone:
         return AccountPhone(*read_credentials(self._config, user), self._server, self._subject)

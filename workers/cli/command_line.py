@@ -176,12 +176,12 @@ def upgrade_in_place(config: Path) -> None:
 )
 def check_config_and_policy(config: Path, destination: Path | None = None) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
-    from workers.settings.file import load_config
+    from workers.settings.file import load_server_config
     from workers.settings.toml_file import read_config_text
 
     if destination is None and config.parent.name.startswith("ansible-tmp-"):  # the copy that `validate` gets
         destination = quick_commands.DEFAULT_CONFIG_FILES[-1]
-    settings = load_config(destination, text=read_config_text(config)) if destination else load_config(config)
+    settings = load_server_config(destination, read_config_text(config)) if destination else load_server_config(config)
     config = destination or config
     from workers.settings.policy_check import check_policy
 

@@ -61,14 +61,19 @@ def set_up_machine(parts: list[str], rtp_address: str | None, as_json: bool, con
 
 @register_subcommand(
     "test-call",
-    declare_argument("caller", metavar="CALLER", help="USER@DOMAIN, or USER in the first domain"),
-    declare_argument("callee", metavar="CALLEE", help="another user, whose phones may ring for a moment"),
+    declare_argument(
+        "caller", nargs="?", default="", metavar="CALLER", help="USER@DOMAIN, or USER in the first domain"
+    ),
+    declare_argument(
+        "callee", nargs="?", default="", metavar="CALLEE", help="another user, whose phones may ring for a moment"
+    ),
     CONFIG_ARGUMENT,
 )
 def place_test_call(caller: str, callee: str, config: Path) -> int:
     """Check the running set-up with a call between two users. Exit status 1 if a check fails.
 
     It checks registration, authentication, routing, audio through the relay, the CDR and the readiness for a failover.
+    A user who is not named is created for the call, and removed afterwards.
     """
     from workers.cli.call_check import CallCheck
     from workers.settings.file import load_config

@@ -15,7 +15,7 @@ from typing import NoReturn
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessSpec, set_process_title
-from workers.settings.file import UnavailableAddressError, load_config
+from workers.settings.file import UnavailableAddressError, load_server_config
 from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.policy_script import run_script
 from workers.settings.sections import Config
@@ -44,7 +44,7 @@ from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 def run(file: Path) -> int:
     """Implement `sipherd run`: load the configuration, run the server, return the exit status."""
     try:
-        config = _config_before_failed_upgrade() or load_config(file)
+        config = _config_before_failed_upgrade() or load_server_config(file)
     except ConfigError as error:
         is_temporary = isinstance(error, UnavailableAddressError)
         error.exit_status = ExitStatus.BIND_FAILED if is_temporary else ExitStatus.BAD_CONFIGURATION
@@ -132,7 +132,7 @@ def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: Upgra
     self-tested, but the running server stays in charge. Return the exit status 0, or raise an error
     if a step fails.
     """
-    from workers.settings.script_lint import reject_missing_awaits  # only needed for a dry run
+    from workers.settings.policy_check import check_compiled_policy  # only needed for a dry run
 
     # for files that the running version does not have
     directory = config.node.runtime_dir / ".trial"
@@ -144,7 +144,7 @@ def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: Upgra
         shutil.rmtree(directory, ignore_errors=True)
     adopt_inherited_children(state, specs)
     script = run_script(resources.policy_bytecode, config.routing.script)
-    reject_missing_awaits(resources.policy_bytecode, script, config.routing.script)
+    check_compiled_policy(resources.policy_bytecode, script, config)
     if errors := [*find_unusable_libraries(script.find_libraries(only_required=True), config.routing.script)]:
         raise ConfigError(errors)
     script.run_self_test()

@@ -185,7 +185,7 @@ def _opening_account(user: str, as_json: bool, config: Path) -> Iterator[UserAcc
     from workers.provisioning.user_commands import UserAccount
 
     with reporting_change(as_json) as report:
-        yield UserAccount(load_config_with_sql(config), _send_quietly, user, report)
+        yield UserAccount(load_config_with_sql(config), send_quietly, user, report)
 
 
 def load_database_config(config: Path) -> Config:
@@ -214,16 +214,16 @@ def first_sql_url(config: Config) -> str:
 
 
 def send_if_running(config: Config, method: str, params: dict[str, Any]) -> dict[str, Any] | None:
-    """Send a command like `_send_quietly`, and warn if a provisioning change has not reached every node."""
+    """Send a command like `send_quietly`, and warn if a provisioning change has not reached every node."""
     from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 
-    response = _send_quietly(config, method, params)
+    response = send_quietly(config, method, params)
     if method == APPLY_PROVISIONING_METHOD and response is not None:
         warn_of_pending_nodes(response)
     return response
 
 
-def _send_quietly(config: Config, method: str, params: dict[str, Any]) -> dict[str, Any] | None:
+def send_quietly(config: Config, method: str, params: dict[str, Any]) -> dict[str, Any] | None:
     """Send a command to the server, and return the JSON-RPC response; None if it is not running."""
     from workers.control.client import ServerNotRunning, send_command
 

@@ -14,14 +14,14 @@ from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
 from workers.cluster_admin.messages import Response
-from workers.settings.file import load_config
+from workers.settings.file import load_server_config
 from workers.settings.policy_check import check_policy
 from workers.settings.reloadable import list_restart_settings
 
 
 def _check(path: Path, prefix: str, moved: list[str], running_text: str) -> Response:
     try:
-        config = load_config(path)
+        config = load_server_config(path)
         check_policy(config)
     except ConfigError as error:
         return Response(errors=list(error.errors))

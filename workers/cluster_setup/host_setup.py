@@ -18,7 +18,7 @@ from workers.cluster_setup.new_keys import replace_example_secret, write_missing
 from workers.control.client import send_command
 from workers.control.reload import reload_server
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
-from workers.settings.file import load_config
+from workers.settings.file import load_config, load_server_config
 from workers.settings.policy_check import check_policy
 from workers.settings.sandbox import Sandbox
 from workers.settings.sections import Config
@@ -59,7 +59,7 @@ class HostSetup:
             if name in (parts or self._steps) and name not in skipped and (parts or self._applies(name)):
                 step()
         if not parts:
-            config = load_config(self._path)
+            config = load_server_config(self._path)
             warnings = [*find_config_warnings(config, time.time()), *find_policy_warnings(config, check_policy(config))]
             for text in without_ignored(config, warnings):
                 self._warn(text)
@@ -94,11 +94,10 @@ class HostSetup:
         """Create the files without which the configuration cannot be loaded, and replace a published secret."""
         text = read_config_text(self._path)
         settings = parse_config_toml(self._path, text)
-        # Established calls and the peers depend on the secret.
-        is_secret_in_use = "cluster" in settings or self._units.is_running(services.SIPHERD_UNIT)
+        is_secret_shared = "cluster" in settings  # all nodes must change it together
         with self._changing_files() as files:
             write_missing_certificate(files, self._path.parent, settings)
-            if not is_secret_in_use and (edited := replace_example_secret(files, self._path.parent, text)) != text:
+            if not is_secret_shared and (edited := replace_example_secret(files, self._path.parent, text)) != text:
                 files.write(self._path, edited.encode())
 
     def _create_database(self) -> None:
@@ -138,7 +137,7 @@ class HostSetup:
         self._enable(_BACKUP_TIMER)
 
     def _start_services(self) -> None:
-        config, units = load_config(self._path), self._units
+        config, units = load_server_config(self._path), self._units
         check_policy(config)  # an error must not stop a running server
         needed = [services.RESET_UNIT] * (config.streams.takeover_reset == "ack") + [services.SIPHERD_UNIT]
         if services.has_keepalived_config(units):

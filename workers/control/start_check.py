@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError
 from proxy.shm.node_health import INVALID_FILES_KEY, publish_health_value
-from workers.settings.file import UnavailableAddressError, load_config
+from workers.settings.file import UnavailableAddressError, load_server_config
 from workers.settings.policy_script import compile_script
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ _POLL_INTERVAL_S: Final = 2.0
 def find_start_error(path: Path) -> str:
     """Return why a server would not start with a configuration, or "". The policy is compiled, but does not run."""
     try:
-        compile_script(load_config(path).routing.script)
+        compile_script(load_server_config(path).routing.script)
     except UnavailableAddressError:
         return ""  # systemd repeats such a start
     except ConfigError as error:

@@ -23,7 +23,6 @@ from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_p
 from workers.settings.node_secret import guessable_secret_warnings
 from workers.settings.policy_importer import find_unusable_libraries
 from workers.settings.policy_tables import unreplicated_table_warnings
-from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.service_warnings import find_service_warnings
 from workers.settings.stir_warnings import find_stir_config_warnings
 from workers.system.systemd_units import SystemdUnits
@@ -42,7 +41,6 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     yield from foreign_address_warnings(config)
     yield from _tls_certificate_warnings(config.tls, now)
     yield from _tls_certificate_warnings(config.control.tls, now)
-    yield from _ignored_policy_warnings(config)
     yield from find_likely_mistakes(config)
     yield from find_ineffective_settings(config)
     yield from guessable_secret_warnings(config.node)
@@ -92,14 +90,6 @@ def _replaced_default_tables_warnings(config: Config) -> Iterator[str]:
             "[cluster] provisioned replaces the default tables, so users and gateways are not replicated: "
             f'write "+{tables[0]}" to add a table to them'
         )
-
-
-def _ignored_policy_warnings(config: Config) -> Iterator[str]:
-    if "script" in config.routing.model_fields_set:
-        return
-    file = config.path.with_name(DEFAULT_SCRIPT.name)
-    if file.exists() and file.resolve() != config.routing.script.resolve():
-        yield f'{file} is ignored, and the bundled policy runs: set [routing] script = "{file.name}"'
 
 
 def _tls_certificate_warnings(tls: TlsSettings, now: float) -> Iterator[str]:

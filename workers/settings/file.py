@@ -16,9 +16,11 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
+from workers.settings.certain_mistakes import find_certain_mistakes
 from workers.settings.cross_checks import find_cross_setting_errors
 from workers.settings.host_values import AddressUnavailable
 from workers.settings.node_identity import add_default_bind
+from workers.settings.removed import find_removed_settings
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import DEFAULT_RUNTIME_DIR, parse_config_toml, read_config_text
@@ -42,11 +44,29 @@ def load_config(path: Path, secrets: NeededSecrets = NeededSecrets.ALL, text: st
     return _validate_config(path, text, parse_config_toml(path, text), secrets)
 
 
+def load_server_config(path: Path, text: str | None = None) -> Config:
+    """Load a configuration that a server is to run with. Also reject certain mistakes and removed settings."""
+    path = path.absolute()
+    if text is None:
+        text = read_config_text(path)
+    config, lines = load_config(path, text=text), find_key_lines(text)
+    problems = [*find_removed_settings(parse_config_toml(path, text)), *find_certain_mistakes(config)]
+    if mistakes := [(line_of_key(lines, key_path) or 1, message) for key_path, message in problems]:
+        raise ConfigError(_format_messages(path, mistakes))
+    return config
+
+
+def _format_messages(path: Path, messages: list[tuple[int, str]]) -> list[str]:
+    return [f"{path}:{line}: {message}." for line, message in sorted(messages)]
+
+
 def _validate_config(path: Path, text: str, data: dict[str, Any], secrets: NeededSecrets) -> Config:
     lines = find_key_lines(text)
     messages: list[tuple[int, str]] = []
     if "path" in data:
         messages.append((line_of_key(lines, ("path",)) or 1, "unknown setting path"))
+    for (section, name), _ in [*find_removed_settings(data)]:
+        del data[section][name]
     data.setdefault("node", {})
     if isinstance(data["node"], dict):
         data["node"].setdefault("runtime_dir", DEFAULT_RUNTIME_DIR)
@@ -66,7 +86,7 @@ def _validate_config(path: Path, text: str, data: dict[str, Any], secrets: Neede
         ]
     if messages:
         error_class = UnavailableAddressError if unavailable_count == len(messages) else ConfigError
-        raise error_class([f"{path}:{line}: {message}." for line, message in sorted(messages)])
+        raise error_class(_format_messages(path, messages))
     return config
 
 

@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import SIP_PORT
 from proxy.sip.uri import parse_uri
 from workers.settings.node import ListenSettings
 
@@ -27,7 +26,7 @@ def find_likely_mistakes(config: Config) -> Iterator[str]:
             remedy = "remove order, and give a spare gateway priority = 2"
             yield f'[gateways.{set_name}] weight has no effect with order = "listed": {remedy}'
         for name, gateway in gateway_set.members.items():
-            for problem in (*_credential_mistakes(gateway), *_address_mistakes(config, gateway)):
+            for problem in (*_credential_mistakes(gateway), *_address_mistakes(gateway)):
                 yield f"[gateways.{set_name}] {name}: {problem}"
     yield from _large_invite_mistakes(config)
     domains = [name for name in config.node.domains if not name.startswith(("localhost", "127.", "example."))]
@@ -62,24 +61,13 @@ def _large_invite_mistakes(config: Config) -> Iterator[str]:
 def _credential_mistakes(gateway: GatewaySettings) -> Iterator[str]:
     if gateway.user and gateway.password and gateway.username in ("", gateway.user):
         yield f'user sends every call to "{gateway.user}" instead of the dialled number; the account name is username'
-    if gateway.username and not gateway.password:
-        yield "username has no password, so the gateway will reject the credentials"
     if gateway.register_seconds and not gateway.username and not gateway.aor:
         yield "register_seconds has no account to register: set username or aor"
 
 
-def _address_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:
+def _address_mistakes(gateway: GatewaySettings) -> Iterator[str]:
     uri = parse_uri(gateway.next_hop_uri.encode())
-    name = "outbound_proxy" if gateway.outbound_proxy else "uri"
-    host = uri.host.decode().strip("[]")
-    transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
-    listeners = config.listen.by_transport.get(transport, ())
-    if not listeners:
-        yield f"{name} cannot be reached without a [listen] {transport} address to send from"
-    elif ":" in host and not any(":" in listener.host for listener in listeners):
-        yield f"{name} cannot be reached without an IPv6 address in [listen] {transport}"
-    elif transport == "udp" and any((host, uri.port or SIP_PORT) == (item.host, item.port) for item in listeners):
-        yield f"{name} is this server's own address, so its calls loop"
-    elif uri.port == _TLS_PORT and transport == "udp" and not uri.transport:
+    if uri.port == _TLS_PORT and uri.scheme == b"sip" and not uri.transport:
+        name = "outbound_proxy" if gateway.outbound_proxy else "uri"
         advice = "add ;transport=tls, or ;transport=udp if that is right"
         yield f"{name} has the port of TLS, but is reached over UDP: {advice}"

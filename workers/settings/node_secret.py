@@ -49,10 +49,9 @@ def find_secret_in_use(node: NodeSettings) -> str | None:
 
 def guessable_secret_warnings(node: NodeSettings) -> Iterator[str]:
     """Yield a warning if the secret in use is easy to guess, which would let an attacker forge Route headers."""
-    secret, remedy = find_secret_in_use(node), "replace it with the output of `openssl rand -hex 32`"
-    if secret != node.secret:
+    if find_secret_in_use(node) != node.secret:
         remedy = f"stop all nodes at a quiet time, delete {node.runtime_dir / LEGACY_SECRET_FILE} and start them"
-    if secret in PUBLIC_EXAMPLE_SECRETS:
-        yield f"[node] secret is a published example, so anyone can forge Route headers: {remedy}"
-    elif secret is not None and secret.startswith((ENV_PREFIX, FILE_PREFIX)):
+    else:
+        remedy = "replace it with the output of `openssl rand -hex 32`"
+    if (find_secret_in_use(node) or "").startswith((ENV_PREFIX, FILE_PREFIX)):
         yield f"[node] secret is still the name of its variable or file, which is easy to guess: {remedy}"

@@ -19,12 +19,11 @@ from types import CodeType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.dialog.profiles import BUILTIN_PROFILES
-from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
 from proxy.features.tasks.task import Task
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLES_WITH_ONE_GATEWAY_SET
 from workers.settings.converted_policy import header_order_warnings
-from workers.settings.policy_code import PolicyCode, compile_policy
+from workers.settings.policy_code import PolicyCode
 from workers.settings.policy_script import RoutingScript
 from workers.settings.script_analysis import (
     API_SERVER_AND_REQUEST_CLASSES,
@@ -68,16 +67,13 @@ class LintError(NamedTuple):
     message: str
 
 
-def lint_script(
-    code: bytes, script: RoutingScript, path: Path, config: Config | None = None, warnings: bool = False
-) -> list[str]:
+def lint_script(code: bytes, script: RoutingScript, path: Path, config: Config | None = None) -> list[str]:
     """Lint a routing script and return one "file:line: message" per finding.
 
     Args:
         code: The script's marshalled bytecode.
         script: The script after it has been loaded.
         config: If given, also report features that the script uses but this configuration lacks.
-        warnings: If True, report lint warnings in addition to errors.
     """
     analysis = ScriptAnalysis(script, path)
     errors = [
@@ -88,35 +84,17 @@ def lint_script(
     policy = PolicyCode.decode(code)
     errors += _find_undefined_names(policy.script, script.namespace, path)
     for name, (module_file, module_code) in policy.modules.items():
-        if warnings and name in script.importer.modules and isinstance(module_code, CodeType):
+        if name in script.importer.modules and isinstance(module_code, CodeType):
             errors += _find_undefined_names(module_code, vars(script.importer.modules[name]), Path(module_file))
     errors += [*_find_unknown_attributes(analysis), *_find_read_only_assignments(analysis)]
     if config is not None:
         errors += [*_find_missing_settings(analysis, config), *_find_unknown_sharing_tags(script, config, path)]
-    if warnings:
-        warning_entries = [
-            (analysis.source_file_of_node(node).path, node.lineno, message)
-            for node, message in find_lint_warnings(analysis)
-        ]
-        errors += [LintError(file, line, f"{message}.") for file, line, message in warning_entries]
+    for node, message in find_lint_warnings(analysis):
+        errors.append(LintError(analysis.source_file_of_node(node).path, node.lineno, f"{message}."))
     return _format_errors(errors)
 
 
-def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> None:
-    """Raise ConfigError if a script omits an `await`. An authentication check that is not awaited
-    could let every request through.
-
-    The check is skipped if the file has changed since it was compiled.
-    """
-    try:
-        is_unchanged = compile_policy(path) == PolicyCode.decode(code)
-    except ConfigError:
-        return
-    if is_unchanged and (errors := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))):
-        raise ConfigError(errors)
-
-
-def _format_errors(errors: list[LintError] | Iterator[LintError]) -> list[str]:
+def _format_errors(errors: list[LintError]) -> list[str]:
     return [f"{path}:{line}: {message}" for path, line, message in sorted(set(errors))]
 
 

@@ -20,7 +20,7 @@ from proxy.limits import counters
 from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
-from workers.settings.file import load_config
+from workers.settings.file import load_server_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.reloadable import changed_settings, restart_only_settings, restart_required_errors
 from workers.supervisor.slots import ChildProcessSlot
@@ -93,7 +93,6 @@ class ReloadProcedure:
             validate_config_files,
             resources.config_reload_state,
             resources.config,
-            resources.policy_bytecode,
             resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
@@ -241,23 +240,17 @@ def is_same_policy_bytecode(first: bytes, second: bytes) -> bool:
     return bool(marshal.loads(first) == marshal.loads(second))
 
 
-def load_config_revision(running_config: Config, running_bytecode: bytes) -> ConfigRevision:
+def load_config_revision(running_config: Config) -> ConfigRevision:
     """Load and validate the configuration and the policy; raise `ConfigError` with all errors."""
-    config = load_config(running_config.path)
+    config = load_server_config(running_config.path)
     if errors := restart_required_errors(restart_only_settings(running_config), config):
         raise ConfigError([f"{config.path}: {message}." for message in errors])
     file = config.routing.script
     code = compile_script(file)
     script = run_script(code, file)
-    from workers.settings.script_lint import lint_script  # only needed in the validation process
+    from workers.settings.policy_check import reject_lint_errors  # only needed in the validation process
 
-    lint_errors = lint_script(code, script, file, config)
-    # an unchanged policy may keep its existing lint errors
-    if lint_errors and marshal.loads(code) == marshal.loads(running_bytecode):
-        existing_errors = lint_script(code, script, file, running_config)
-        lint_errors = [lint_error for lint_error in lint_errors if lint_error not in existing_errors]
-    if lint_errors:
-        raise ConfigError(lint_errors)
+    reject_lint_errors(code, script, config)
     script.run_self_test()
     return ConfigRevision(config, code)
 
@@ -265,7 +258,6 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
 def validate_config_files(
     config_reload_state: ConfigReloadCoordinator,
     running_config: Config,
-    running_bytecode: bytes,
     nice_value: int,
     report_fd: int,
 ) -> int:
@@ -275,14 +267,13 @@ def validate_config_files(
     in the shared memory `config_reload_state` for the other processes. Otherwise the errors are
     written to `report_fd`.
 
-    `running_config` and `running_bytecode` are the settings and the compiled policy that are
-    currently in effect.
+    `running_config` has the settings that are currently in effect.
     """
     try:
         priority.use_idle_scheduling(nice_value)
         signal.alarm(int(_VALIDATION_TIMEOUT_S))
         memory.set_memory_limit(running_config.workers.memory_mb)
-        config_reload_state.store_revision(load_config_revision(running_config, running_bytecode))
+        config_reload_state.store_revision(load_config_revision(running_config))
     except ConfigError as error:
         errors = error.errors
     except MemoryError:

@@ -486,16 +486,16 @@ class UdpWorker:
 def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
     """Load the routing policy when the worker starts.
 
-    Raise `ConfigError` if the policy calls an asynchronous operation without the required `await`.
+    Raise `ConfigError` if the policy has lint errors.
     Only the server's first worker checks that, because it is slow; a reload or an upgrade has its own validation.
     """
     file = process_context.config.routing.script
     script = run_script(process_context.policy_bytecode, file)
     has_predecessor = process_context.predecessor_last_heartbeat_at or process_context.listener_ids_by_draining_worker
     if process_context.is_first_process_of_role and not has_predecessor:
-        from workers.settings.script_lint import reject_missing_awaits
+        from workers.settings.policy_check import check_compiled_policy
 
-        reject_missing_awaits(process_context.policy_bytecode, script, file)
+        check_compiled_policy(process_context.policy_bytecode, script, process_context.config)
     return script
 
 

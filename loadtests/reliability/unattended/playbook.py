@@ -45,6 +45,10 @@ class Playbook:
         self._run()
         if run_ctl(pair.machines[1], "cluster_status")["Failover"]["problems"]:
             raise ServerFailed("the new machine has not joined the remaining node")
+        if users := pair.machines[2].run("sipherd user list").strip():
+            raise ServerFailed(f"the playbook has left users: {users}")
+        for number in ("+4930555100", "+4930555101"):  # the tutorial's, whom the later events use
+            pair.machines[2].run(f"sipherd user add {number}", f"password-of-{number}\n")
 
     def _run_with_invalid_policy(self) -> None:
         policy = self._directory / "invalid.py"

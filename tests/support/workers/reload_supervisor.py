@@ -67,7 +67,6 @@ class World:
         assert child.args[0].args == (
             self.config_reload_state,
             self.config,
-            self.policy_bytecode,
             self.child_nice_value,
         )
         assert not os.get_inheritable(child.args[1])

@@ -13,7 +13,7 @@ from workers.settings.sections import Config
 
 def findings(path, config=None):
     """Return the lint errors and warnings, each as "line: message"."""
-    reported = lint_script(compile_script(path), load_policy(path), path, config, True)
+    reported = lint_script(compile_script(path), load_policy(path), path, config)
     return [finding.removeprefix(f"{path}:") for finding in reported]
 
 

@@ -122,7 +122,7 @@ def test_manual_shows_the_shipped_example_and_a_passing_test(monkeypatch: pytest
 def check(path: Path, config: Config) -> list[str]:
     script = load_policy(path)
     return [
-        *lint_script(compile_script(path), script, path, config, True),
+        *lint_script(compile_script(path), script, path, config),
         *script_config_warnings(script, path, config),
     ]
 

@@ -163,8 +163,14 @@ def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, l
 @pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
 def test_keys_in_use_are_never_replaced(machine, existing):
     machine.write(f"etc/sipherd/{existing}", "the operator's")
-    machine.enable_now("sipherd")
+    machine.edit("[flood]", "[cluster]\n[flood]")
     assert machine.set_up("keys") == []
+
+
+def test_published_secret_of_a_running_single_node_is_replaced(machine):
+    machine.enable_now("sipherd")
+    machine.set_up("keys")
+    assert load_config(machine.path).node.secret not in PUBLIC_EXAMPLE_SECRETS
 
 
 def test_configuration_that_systemd_does_not_run_leaves_the_machine_alone(machine):

@@ -53,11 +53,7 @@ MISTAKES = [
         'north: user sends every call to "u"',
         ("user", "username"),
     ),
-    (f'{TRUNK}uri = "sip:a.test"\nusername = "u"', "username has no password", ('"u"', '"u"\npassword = "p"')),
     (f'{TRUNK}uri = "sip:a.test"\nregister_seconds = 60', "no account", ("60", '60\naor = "sip:u@a.test"')),
-    (f'{TRUNK}uri = "sip:a.test;transport=tcp"', "[listen] tcp address", ("[di", '[listen]\ntcp = ["127.0.0.1"]\n[di')),
-    (f'{TRUNK}uri = "sip:[2001:db8::1]"', "an IPv6 address", ("[di", '[listen]\nudp = ["[::1]"]\n[di')),
-    (f'{TRUNK}uri = "sip:127.0.0.1"', "own address", (".1", ".1:5080")),
     (f'{TRUNK}uri = "sip:a.test:5061"', "port of TLS", ("5061", "5061;transport=udp")),
     (
         f'[node]\nsecret = "{"9f3c" * 16}"\n[listen]\ntcp = ["127.0.0.1"]\n{PAIR}{TRUNK}uri = "sip:a.test"',
@@ -110,7 +106,6 @@ def test_mistake_is_reported_until_corrected(tmp_path, text, warning, correction
     assert warning not in warnings_for(tmp_path, text.replace(*correction))
 
 
-def test_policy_next_to_the_configuration_is_used_or_reported(tmp_path):
+def test_shipped_configuration_has_no_warning(tmp_path):
     (tmp_path / "routing.py").write_text(DEFAULT_SCRIPT.read_text())
-    assert warnings_for(tmp_path, "").startswith(f"{tmp_path}/routing.py is ignored")
     assert warnings_for(tmp_path, DEFAULT_SCRIPT.with_name("sipherd.toml").read_text()) == ""

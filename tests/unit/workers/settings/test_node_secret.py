@@ -7,7 +7,6 @@ from typing import get_args
 import pytest
 from pydantic import TypeAdapter
 
-from workers.cli.command_line import check_config_and_policy
 from workers.settings.file import load_config
 from workers.settings.node_secret import (
     PUBLIC_EXAMPLE_SECRETS,
@@ -21,23 +20,6 @@ from workers.tables.runtime_dir import load_or_create_node_secret
 
 ROOT = Path(__file__).parents[4]
 NODE_SECRET = re.compile(r'^\[node\]\n(?:[^\[\n].*\n|\n)*?(?:# )?secret = "([^"]+)"', re.MULTILINE)
-
-
-@pytest.mark.parametrize(
-    ("secret", "warning"),
-    [
-        *((secret, "is a published example") for secret in PUBLIC_EXAMPLE_SECRETS),
-        ("9c1f0e7b52d84a36b0c5e2f19a7d4c83", None),
-    ],
-)
-def test_check_warns_about_a_guessable_secret(tmp_path, capsys, secret, warning):
-    (tmp_path / "policy.py").write_text("async def on_request(request): pass\n")
-    config = tmp_path / "sipherd.toml"
-    config.write_text(f'[node]\nsecret = "{secret}"\n[routing]\nscript = "policy.py"\n')
-    check_config_and_policy(config)
-    output = capsys.readouterr().out
-    assert secret not in output
-    assert re.findall(r"\[node\] secret (.*?),", output) == ([warning] if warning else [])
 
 
 def test_every_secret_in_the_manual_and_the_examples_is_known_as_published():

@@ -12,8 +12,9 @@ import pytest
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from workers.settings.file import load_config
+from workers.settings.policy_check import check_compiled_policy
 from workers.settings.policy_script import compile_script, load_policy, run_script
-from workers.settings.script_lint import lint_script, reject_missing_awaits, script_config_warnings
+from workers.settings.script_lint import lint_script, script_config_warnings
 from workers.settings.sections import Config
 from workers.supervisor.reload import load_config_revision
 
@@ -27,16 +28,16 @@ def write_policy(directory: Path, text: str) -> Path:
     return file
 
 
-def lint_findings(file: Path, config: Config | None = None, warnings: bool = False) -> list[str]:
+def lint_findings(file: Path, config: Config | None = None) -> list[str]:
     code = compile_script(file)
-    findings = lint_script(code, run_script(code, file), file, config, warnings)
+    findings = lint_script(code, run_script(code, file), file, config)
     return [finding.removeprefix(f"{file}:") for finding in findings]
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
 def test_shipped_policies_pass_lint(file):
     settings = file.with_name("sipherd.toml") if file.stem == "routing" else file
-    assert lint_findings(file, load_config(settings.with_suffix(".toml")), warnings=True) == []
+    assert lint_findings(file, load_config(settings.with_suffix(".toml"))) == []
 
 
 PERIODIC_POLICY = "from proxy.routing.server import every\n" + "\n".join(
@@ -192,7 +193,11 @@ def test_missing_await_is_reported(text, name, tmp_path):
 
 def refuse(file: Path) -> None:
     code = compile_script(file)
-    reject_missing_awaits(code, run_script(code, file), file)
+    check_compiled_policy(code, run_script(code, file), config_with(file))
+
+
+def config_with(policy: Path) -> Config:
+    return Config.model_validate({"routing": {"script": str(policy)}}, context={"folder": policy.parent})
 
 
 @pytest.mark.parametrize(
@@ -231,7 +236,6 @@ def refuse(file: Path) -> None:
 def test_deferred_or_unneeded_await_is_accepted(text, tmp_path):
     file = write_policy(tmp_path, f"{HELPERS}    {text}\n")
     assert lint_findings(file) == []
-    refuse(file)
 
 
 def test_request_is_tracked_through_function_calls(tmp_path):
@@ -331,7 +335,7 @@ def test_imported_modules_are_linted(tmp_path, monkeypatch):
         "    await house_rules.is_full(request)\n"
     )
     try:
-        findings = lint_findings(file, Config(), warnings=True)
+        findings = lint_findings(file, Config())
     finally:
         del sys.modules["house_rules"], sys.modules["house_limits"]
     assert findings == [
@@ -561,27 +565,24 @@ def test_all_errors_and_unreadable_policy_are_reported(tmp_path):
         compile_script(tmp_path)
 
 
-def test_reload_rejects_new_lint_errors_but_accepts_running_policy(tmp_path):
+def test_reload_rejects_lint_errors_and_a_failing_self_test(tmp_path):
     script, file = tmp_path / "policy.py", tmp_path / "s.toml"
     script.write_text("async def on_request(request):\n    nothing()\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
     config = load_config(file)
-    serving = compile_script(script)
-    assert load_config_revision(config, serving).config == config
-    script.write_text("async def on_request(request):\n    nothing\n")
     with pytest.raises(ConfigError, match=r"policy.py:2: nothing is not defined"):
-        load_config_revision(config, serving)
+        load_config_revision(config)
     for test, error in (
         ("def self_test():\n    assert 100 in ()\n", "AssertionError"),
         ("async def self_test():\n    assert 100 in ()\n", "AssertionError"),
-        ("import asyncio\nasync def self_test():\n    await asyncio.sleep(0)\n", ".*it awaits"),
+        ("import types\nasync def self_test():\n    await types.coroutine(lambda: (yield))()\n", ".*it awaits"),
         ("def self_test():\n    raise SystemExit(0)\n", "SystemExit"),
     ):
         script.write_text(f"async def on_request(request):\n    pass\n{test}")
         with pytest.raises(ConfigError, match=f"self_test of the routing script failed: {error}"):
-            load_config_revision(config, serving)
+            load_config_revision(config)
     script.write_text("async def on_request(request):\n    pass\nasync def self_test(): pass\n")
-    assert load_config_revision(config, serving).config == config
+    assert load_config_revision(config).config == config
 
 
 def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
@@ -592,7 +593,7 @@ def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
     config = load_config(file)
     file.write_text('[routing]\nscript = "policy.py"\n')
     with pytest.raises(ConfigError, match=r"policy.py:2: relay_to\(\): there is no \[gateways.nor"):
-        load_config_revision(config, compile_script(script))
+        load_config_revision(config)
 
 
 BELOW = """\
@@ -712,8 +713,7 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
 )
 def test_legal_but_suspicious_code_gives_warning(text, expected, tmp_path):
     file = write_policy(tmp_path, f"{BELOW}    {text}\n")
-    assert lint_findings(file, warnings=True) == [f"9: {expected}"]
-    assert lint_findings(file) == [], "a warning does not block a reload"
+    assert lint_findings(file) == [f"9: {expected}"]
 
 
 def test_blocking_call_in_helper_function_gives_warning(tmp_path):
@@ -723,13 +723,13 @@ def test_blocking_call_in_helper_function_gives_warning(tmp_path):
         "def prepare():\n    time.sleep(0.001)\nprepare()\n"
         "async def on_request(request):\n    wait_for(request)\n",
     )
-    (warning,) = lint_findings(file, warnings=True)
+    (warning,) = lint_findings(file)
     assert warning.startswith("3: time.sleep() blocks all calls of this worker: ")
 
 
 def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
     file = write_policy(tmp_path, f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n")
-    assert lint_findings(file, warnings=True) == ["11: `number` is bytes and can never equal '1': write b'1'."]
+    assert lint_findings(file) == ["11: `number` is bytes and can never equal '1': write b'1'."]
 
 
 @pytest.mark.parametrize(
@@ -770,17 +770,17 @@ def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
 )
 def test_valid_code_gives_no_warning(text, tmp_path):
     file = write_policy(tmp_path, f"{BELOW}    {text}\n")
-    assert lint_findings(file, warnings=True) == []
+    assert lint_findings(file) == []
 
 
 def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
     file = write_policy(tmp_path, "async def on_request(request): pass\n")
     code = compile_script(file)
-    script = run_script(code, file)
+    script, config = run_script(code, file), config_with(file)
     file.write_text("async def on_request(request): request.authorize()\n")
-    reject_missing_awaits(code, script, file)
+    check_compiled_policy(code, script, config)
     file.unlink()
-    reject_missing_awaits(code, script, file)
+    check_compiled_policy(code, script, config)
 
 
 def test_parking_without_music_on_hold_gives_warning(tmp_path):
@@ -823,5 +823,4 @@ def test_misspelt_method_or_attribute_of_the_user_gives_warning(methods, attribu
         f"import sipherd\n@sipherd.on_request({methods})\nasync def call(request):\n    route(request, None)\n"
         f"    route(request, await request.authorize())\ndef route(request, user):\n    print(user.{attribute})\n",
     )
-    assert lint_findings(file, warnings=True) == expected
-    assert lint_findings(file) == [], "a warning does not block a reload"
+    assert lint_findings(file) == expected

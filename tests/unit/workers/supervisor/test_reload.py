@@ -19,7 +19,6 @@ from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import CONFIG_RELOAD_SHM_BYTES, ConfigReloadCoordinator, ConfigRevision
 from workers.settings.file import load_config
-from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import (
     RELOADABLE_SETTINGS,
     changed_settings,
@@ -332,7 +331,7 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, output,
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := create_memory_file("said"), False)
-    work = partial(validate_config_files, ConfigReloadCoordinator(), OLD, b"", 0)
+    work = partial(validate_config_files, ConfigReloadCoordinator(), OLD, 0)
     assert (run_validation(work, write), entered) == (status, [True])
     assert os.get_blocking(write), "blocking, so that a trial with much output waits instead of failing"
     assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(output)
@@ -344,7 +343,7 @@ def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
     for name in ("signal.alarm", "memory.set_memory_limit", "priority.use_idle_scheduling"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(limits.__setitem__, name))
     monkeypatch.setattr("workers.supervisor.reload.load_config_revision", lambda *_: None)
-    assert validate_config_files(SimpleNamespace(store_revision=bool), OLD, b"", 7, -1) == ExitCode.OK
+    assert validate_config_files(SimpleNamespace(store_revision=bool), OLD, 7, -1) == ExitCode.OK
     assert [limits[name] for name in sorted(limits)] == [OLD.workers.memory_mb, 7, 30]
 
 
@@ -394,7 +393,7 @@ def test_changed_settings_that_need_restart_are_reported(tmp_path):
     running = load_config(file)
     file.write_text("[node]\nid = 2\n")
     with pytest.raises(ConfigError, match=r"a\.toml: \[node\] id cannot be changed"):
-        load_config_revision(running, CODE)
+        load_config_revision(running)
     other = Config.model_validate({"node": {"id": 2}, "location": {"capacity": 99}, "log": {}})
     assert restart_required_errors(restart_only_settings(OLD), NEW) == []
     assert [
@@ -431,25 +430,6 @@ def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
     file.write_text(f"{text.format(1)}[gateways.more]\n")
     more = load_config(file)
     assert changed_settings(before, more) == changed_settings(more, before) == [("gateways", "more")]
-
-
-@pytest.mark.parametrize(
-    ("pipe", "more", "lint_errors"), [("old", "", []), ("other", "", ["old"]), ("old", "x = 1", ["new"])]
-)
-def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, lint_errors, tmp_path):
-    file, policy = tmp_path / "s.toml", tmp_path / "policy.py"
-    text = '[routing]\nscript = "policy.py"\n[ratelimit]\npipes = [{name = "old", limit = 3}]\n'
-    policy.write_text("async def on_request(r):\n    r.pipe('new'), r.pipe('old')\n")
-    file.write_text(text)
-    running, serving = load_config(file), compile_script(policy)
-    file.write_text(text.replace("old", pipe))
-    policy.write_text(policy.read_text() + more)
-    results = []
-    try:
-        load_config_revision(running, serving)
-    except ConfigError as error:
-        results = [line.partition("pipe(): ")[2].split()[0] for line in error.errors]
-    assert results == lint_errors
 
 
 def test_oversized_policy_gives_readable_error():

@@ -1,0 +1,79 @@
+"""Valid settings that can only be a mistake. `sipherd check`, a start, a reload and an upgrade reject them.
+
+Other commands accept them, so that such a node can still be backed up, restored and repaired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from proxy.constants import SIP_PORT
+from proxy.sip.uri import parse_uri
+from workers.settings.cross_checks import SettingProblem
+from workers.settings.gateways import GatewaySettings
+from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.routing import DEFAULT_SCRIPT
+from workers.settings.sections import Config
+
+# Every token and webhook secret that the manual of a released version shows.
+PUBLIC_EXAMPLE_TOKENS: Final = ("a-long-random-string", "replace-this-with-a-long-random-token")
+PUBLIC_EXAMPLE_WEBHOOK_SECRET: Final = "whsec_MDEyMzQ1Njc4OWFiY2RlZg=="
+_RANDOM_VALUE: Final = "the output of `openssl rand -hex 32`"
+
+
+def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
+    """Yield the path of each mistaken setting, with a message that names the remedy."""
+    yield from _find_published_secrets(config)
+    yield from _find_ignored_policy(config)
+    for message in config.streams.websocket_origin_errors:
+        yield ("streams", "origins"), message.removesuffix(".")
+    for set_name, gateway_set in config.gateways.items():
+        for name, gateway in gateway_set.members.items():
+            for problem in _find_gateway_mistakes(config, gateway):
+                yield ("gateways", set_name, "members", name), f"[gateways.{set_name}] {name}: {problem}"
+
+
+def _find_published_secrets(config: Config) -> Iterator[SettingProblem]:
+    if config.node.secret in PUBLIC_EXAMPLE_SECRETS:
+        remedy = "run `sipherd setup keys`"
+        if config.cluster.is_clustering_enabled:
+            remedy = f"replace it on all nodes together with {_RANDOM_VALUE}"
+        yield ("node", "secret"), f"[node] secret is a published example, so anyone can forge Route headers: {remedy}"
+    risk = f"is a published example, so anyone can use the API: replace it with {_RANDOM_VALUE}"
+    if config.control.api_token in PUBLIC_EXAMPLE_TOKENS:
+        yield ("control", "api_token"), f"[control] api_token {risk}"
+    for index, account in enumerate(config.control.accounts):
+        if account.token in PUBLIC_EXAMPLE_TOKENS:
+            yield ("control", "accounts", str(index), "token"), f"[control] the token of {account.name} {risk}"
+    if config.webhook.secret == PUBLIC_EXAMPLE_WEBHOOK_SECRET:
+        remedy = "replace it with the output of `echo whsec_$(openssl rand -base64 32)`"
+        yield ("webhook", "secret"), f"[webhook] secret is a published example, so anyone can forge events: {remedy}"
+
+
+def _find_ignored_policy(config: Config) -> Iterator[SettingProblem]:
+    if "script" in config.routing.model_fields_set:
+        return
+    file = config.path.with_name(DEFAULT_SCRIPT.name)
+    with suppress(OSError):
+        if file.read_bytes() == DEFAULT_SCRIPT.read_bytes():
+            return
+    if file.exists():
+        yield ("routing",), f'{file} would be ignored: set [routing] script = "{file.name}", or remove the file'
+
+
+def _find_gateway_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:
+    if gateway.username and not gateway.password:
+        yield "username has no password, so the gateway will reject the credentials"
+    uri = parse_uri(gateway.next_hop_uri.encode())
+    name = "outbound_proxy" if gateway.outbound_proxy else "uri"
+    host = uri.host.decode().strip("[]")
+    transport = "tls" if uri.scheme == b"sips" else uri.transport.decode().lower() or "udp"
+    listeners = config.listen.by_transport.get(transport, ())
+    if not listeners:
+        yield f"{name} cannot be reached without a [listen] {transport} address to send from"
+    elif ":" in host and not any(":" in listener.host for listener in listeners):
+        yield f"{name} cannot be reached without an IPv6 address in [listen] {transport}"
+    elif transport == "udp" and any((host, uri.port or SIP_PORT) == (item.host, item.port) for item in listeners):
+        yield f"{name} is this server's own address, so its calls loop"
