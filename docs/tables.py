@@ -31,7 +31,6 @@ SAMPLE_OVERRIDES = {
     ("node", "runtime_dir"): "../var",
     ("node", "protected_mode"): True,
     ("auth", "algorithms"): ["MD5"],
-    ("control", "token_closes_mi"): True,
     ("routing", "script"): "routing.py",
 }
 FILE_HEADER = """\

@@ -147,7 +147,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "log": {NOTHING: "level format file"},
     "metrics": {NOTHING: "listen counters"},
     "control": {
-        NOTHING: "http host_names api_token token_closes_mi history_hours ignored_warnings",
+        NOTHING: "http host_names api_token history_hours ignored_warnings",
         _sibling("http"): "proxies certificate key accounts username password changes",
         _sibling("password"): "username",
         _sibling("history_hours"): "history_bytes",

@@ -106,8 +106,6 @@ def _is_private_address(host: str) -> bool:
 def management_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the HTTP management interface is less protected than its credentials suggest."""
     control = config.control
-    if control.api_token and not control.needs_password:
-        yield "[control] api_token leaves /mi open to all local users: set password, accounts or token_closes_mi"
     if control.is_remote and control.certificate is None:
         yield "[control] http receives passwords in clear text: set certificate and key"
 
