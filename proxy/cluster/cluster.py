@@ -423,11 +423,11 @@ class Cluster:
 
     def resync_now(self, now: int) -> bool:
         """Start comparing the replicated data with all reachable peers, for the `ul_cluster_sync`
-        command. Return False if no peer is reachable.
+        command. Return False if no peer is reachable. A link that is in its handshake compares after that.
         """
         has_live_peer = False
         for link in self.link_by_peer.values():
-            if link.receiver.accepts_changes:
+            if link.receiver.accepts_changes or (link.next_hop_node_id and not link.is_unresponsive):
                 link.receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 link.receiver.next_resync_at = now
                 has_live_peer = True
