@@ -1,4 +1,4 @@
-"""Generate conf/sipherd.toml, the man page and the parts of the manual that come from the code.
+"""Generate the man page and the parts of the manual that come from the code.
 
 Usage: `python docs/generate.py [--check]`
 
@@ -33,7 +33,6 @@ SECTION_GENERATORS: dict[str, Callable[[], str]] = {
     "words": tables.render_equivalents,
 }
 FILE_GENERATORS: dict[str, Callable[[], str]] = {
-    "conf/sipherd.toml": tables.render_sample_config,
     "docs/reference/commands.md": render_commands,
     "docs/reference/metrics.md": render_metrics,
     "docs/reference/policy-api.md": render_policy_api,

@@ -16,7 +16,7 @@ from workers.settings.value_types import SettingsSection
 
 INTRODUCTION = """\
 This page lists every setting of `sipherd.toml` with its default and the values that it accepts.
-[conf/sipherd.toml](../../conf/sipherd.toml) has the same settings as a configuration file.
+Write only those that you change, as [conf/sipherd.toml](../../conf/sipherd.toml) does.
 
 Relative paths are resolved from the directory of the configuration file. `sipherd check -c FILE`
 reports every error with its line number. A change takes effect either on `sipherd reload` or on a

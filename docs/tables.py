@@ -1,4 +1,4 @@
-"""Generators for conf/sipherd.toml and the OpenSIPS/Kamailio equivalence tables."""
+"""Descriptions of the settings, and generators for the OpenSIPS/Kamailio equivalence tables."""
 
 from __future__ import annotations
 
@@ -17,32 +17,12 @@ from pydantic_core import PydanticUndefined
 from converter.tables.differences import load_behaviour_differences
 from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from converter.tables.settings import CONVERSION_RULE_BY_SETTING
-from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.gateways import GatewaySetSettings, GatewaySettings
+from workers.settings.declaration import SettingUnitAnnotation
+from workers.settings.gateways import GatewaySetSettings
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import SettingsSection
 
-COLUMNS = 100
-RELOADABLE_MARK = "↻"
-# Values in conf/sipherd.toml that differ from the defaults, to suit a local run from source.
-SAMPLE_OVERRIDES = {
-    ("node", "domains"): ["127.0.0.1", "localhost"],
-    ("node", "runtime_dir"): "../var",
-    ("node", "protected_mode"): True,
-    ("auth", "algorithms"): ["MD5"],
-    ("routing", "script"): "routing.py",
-}
-FILE_HEADER = """\
-# All sipherd settings with their defaults. Only `domains`, `runtime_dir`, `protected_mode`, `script`,
-# `algorithms` and `token_closes_mi` differ, so keep these six. You can omit any other setting that
-# you do not change.
-# Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
-# every error with its line number.
-# Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations
-# and calls.
-"""
-EXAMPLE_GATEWAY = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
 NAMED_SECTIONS: dict[str, type[SettingsSection]] = {"gateways": GatewaySetSettings, "tables": TableSettings}
 
 
@@ -130,77 +110,6 @@ def default_of(field: FieldInfo) -> Any:
     """Return a field's default as a JSON/TOML value, or None if there is no default."""
     value = field.get_default() if field.default is not PydanticUndefined else None
     return None if value is None else json.loads(json.dumps(value, default=str))
-
-
-# -- conf/sipherd.toml ----------------------------------------------------------------------------
-
-
-def render_sample_config() -> str:
-    """Render conf/sipherd.toml, which lists every setting."""
-    parts = [FILE_HEADER]
-    for name, model in sections():
-        parts.append(EXAMPLES[name]() if name in EXAMPLES else render_section(name, model))
-    return "\n".join(parts)
-
-
-def render_gateways_example() -> str:
-    """Render a commented-out example of a `[gateways.NAME]` section."""
-    lines = [
-        *wrap_comment(summary(GatewaySetSettings)),
-        "# [gateways.carriers]",
-        *setting_lines("", GatewaySetSettings),
-        "# [gateways.carriers.members]",
-        f"# {EXAMPLE_GATEWAY}",
-        *wrap_comment("The settings of a member, with their defaults:"),
-        *setting_lines("", GatewaySettings),
-    ]
-    return comment_out(lines)
-
-
-def render_tables_example() -> str:
-    """Render a commented-out example of a `[tables.NAME]` section."""
-    lines = [*wrap_comment(summary(TableSettings)), "# [tables.abroad]"]
-    return comment_out([*lines, *setting_lines("", TableSettings)])
-
-
-def comment_out(lines: list[str]) -> str:
-    """Join the lines, commenting out each one that is not yet a comment."""
-    return "\n".join(line if line.startswith("#") else f"# {line}" for line in lines) + "\n"
-
-
-EXAMPLES = {"gateways": render_gateways_example, "tables": render_tables_example}
-
-
-def render_section(section: str, model: type[SettingsSection]) -> str:
-    """Render one configuration section with all its settings."""
-    lines = [*wrap_comment(summary(model)), f"[{section}]", *setting_lines(section, model)]
-    return "\n".join(lines) + "\n"
-
-
-def setting_lines(section: str, model: type[SettingsSection]) -> Iterator[str]:
-    """Yield the TOML lines of each setting: description, examples and default."""
-    texts = field_docstrings(model)
-    for name, field in model.model_fields.items():
-        assert name in texts, f"{model.__name__}.{name} says nothing below it"
-        default = SAMPLE_OVERRIDES.get((section, name), default_of(field))
-        mark = f" {RELOADABLE_MARK}" if RELOADABLE in field.metadata else ""
-        yield from wrap_comment(f"{texts[name]}{value_hint(field)}{mark}")
-        for example in field.examples or ():
-            yield f"# {name} = {format_toml_value(example)}"
-        if default is not None and [default] != field.examples:
-            yield f"{name} = {format_toml_value(default)}"
-
-
-def value_hint(field: FieldInfo) -> str:
-    """Return a setting's numeric range or choices in parentheses; "" for other types."""
-    words = describe_values(field).replace("`", "")
-    return f" ({words})" if words[0].isdigit() or words[0] == '"' else ""
-
-
-def wrap_comment(text: str) -> list[str]:
-    """Wrap text into TOML comment lines."""
-    marks: dict[str, Any] = {"initial_indent": "# ", "subsequent_indent": "# "}
-    return textwrap.wrap(text, COLUMNS, break_long_words=False, break_on_hyphens=False, **marks)
 
 
 def format_toml_key(key: object) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import tomllib
 from itertools import product
 from pathlib import Path
 
@@ -370,27 +369,6 @@ def test_installed_package_uses_bundled_default_policy(tmp_path):
     (bundled := tmp_path / "workers" / "conf" / "routing.py").parent.mkdir(parents=True)
     bundled.touch()
     assert default_policy_path(tmp_path / "workers") == bundled
-
-
-def test_shipped_config_matches_defaults():
-    shipped = tomllib.loads((ROOT / "conf" / "sipherd.toml").read_text())
-    defaults = Config()
-    for name in ("listen", "workers", "location", "registrar", "limits", "log"):
-        section = type(getattr(defaults, name)).model_validate(shipped[name])
-        assert section == getattr(defaults, name)
-
-
-def test_the_shipped_file_names_every_setting():
-    text = (ROOT / "conf" / "sipherd.toml").read_text()
-    for section, field in Config.model_fields.items():
-        if section == "path":
-            continue
-        if section in {"gateways", "tables"}:  # these sections have named subsections
-            assert f"[{section}." in text
-            continue
-        assert f"[{section}]" in text
-        for key in field.annotation.model_fields:  # type: ignore[union-attr]
-            assert f"\n{key} = " in text or f"\n# {key} = " in text, key
 
 
 @pytest.mark.parametrize(
