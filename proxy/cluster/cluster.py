@@ -427,7 +427,8 @@ class Cluster:
         """
         has_live_peer = False
         for link in self.link_by_peer.values():
-            if link.receiver.accepts_changes or (link.next_hop_node_id and not link.is_unresponsive):
+            is_stuck = link.is_unresponsive or link.replication_stall_reason
+            if link.receiver.accepts_changes or (link.next_hop_node_id and not is_stuck):
                 link.receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 link.receiver.next_resync_at = now
                 has_live_peer = True

@@ -471,16 +471,16 @@ def test_long_search_for_differences_does_not_time_out(pair):
     assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a progress frame after each second of searching"
 
 
-@pytest.mark.parametrize(("handshake_ms", "is_accepted"), [(600, True), (10_000, False)])
-def test_resync_is_accepted_during_the_handshake_unless_the_peer_never_responds(handshake_ms, is_accepted):
+@pytest.mark.parametrize("is_compatible", [True, False])
+def test_resync_is_accepted_during_the_handshake_unless_the_peer_is_incompatible(is_compatible):
     pair = ManualCluster()
     pair.frame_filter = lambda source, _target, frame: (source, frame.kind) != (1, FrameKind.HELLO)
-    if not is_accepted:
-        pair.frame_filter = lambda source, _target, frame: source == 1 or frame.kind == FrameKind.HEARTBEAT
     pair.put(2, b"call")
-    pair.run(handshake_ms)
+    pair.run(600)
+    if not is_compatible:
+        pair.inject_frame(FrameKind.HELLO, 2, 1, HelloMessage(9, 0, 0, 0, (1,)).encode())
     assert not pair.clusters[1].link_by_peer[2].receiver.accepts_changes
-    assert pair.clusters[1].resync_now(pair.now) == is_accepted
+    assert pair.clusters[1].resync_now(pair.now) == is_compatible
     pair.frame_filter = lambda *_: True
     pair.run(7_000)
     assert pair.has_record(1, b"call")
