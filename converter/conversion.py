@@ -207,6 +207,8 @@ def _convert(script: Path, defines: dict[str, str], interfaces: Mapping[str, lis
         remarks.append(NOTE_ACC_LACKS_DURATION)
     remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
+    if not settings.get_setting("auth", "enabled"):
+        settings.set_setting("[node] protected_mode", False, "the script decides which senders are served")
     if (
         ".save(" in policy
         and settings.get_setting("auth", "enabled")

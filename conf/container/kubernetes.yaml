@@ -23,8 +23,6 @@ data:
     urls = ["sqlite:////var/lib/sipherd/sipherd.db"]
     [auth]
     enabled = true
-    algorithms = ["MD5"]
-    allow_rfc2069 = true
     [dialog]
     enabled = true
     sharing_tag = "vip"

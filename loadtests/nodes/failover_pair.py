@@ -13,12 +13,17 @@ from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from workers.control.health import HealthStatus, check_health
 
 _SETTINGS: Final = """
-node = {{ id = {node}, domains = ["{domain}"], secret = "the two nodes of this test share it", runtime_dir = "var" }}
 listen = {{ udp = ["{virtual_ip}:5060"] }}
 workers = {{ udp = 2, drain_seconds = 1 }}
 location = {{ capacity = 1_000, sharing_tag = "vip" }}
 routing = {{ script = "policy.py" }}
 dialog = {{ enabled = true, capacity = {capacity}, delete_delay = 2, sharing_tag = "vip" }}
+[node]
+id = {node}
+domains = ["{domain}"]
+secret = "the two nodes of this test share it"
+runtime_dir = "var"
+protected_mode = false
 [cluster]
 bind = "tcp://{node_ip}:6300"
 peers = {{ {peer} = "tcp://{peer_ip}:6300" }}

@@ -70,8 +70,8 @@ def test_authenticated_softphones_complete_a_call(sipherd: Sipherd, baresip: Cal
     assert sipherd.statistics("sipherd:")["sipherd:auth_accepted"] > before
 
 
-def test_softphone_authenticates_with_default_algorithms(tmp_path: Path) -> None:
-    settings = SETTINGS.replace('algorithms = ["MD5"]\n', "")
+def test_softphone_authenticates_when_sha_256_is_configured_too(tmp_path: Path) -> None:
+    settings = SETTINGS.replace('["MD5"]', '["SHA-256", "MD5"]')
     (tmp_path / "server").mkdir()
     server = Sipherd(tmp_path / "server", settings=settings)
     add_users(server)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -21,10 +20,10 @@ REMOTE = "198.51.100.77:5060"
 NAT, PRIVATE = "10.0.0.5:5060=203.0.113.5:5060", "10.0.0.5:5080"
 
 
-def shipped_on_public_address(directory: Path, old: str = "", new: str = "") -> Path:
+def write_minimal_settings(directory: Path, more: str = "") -> Path:
+    required = 'node.domains = ["localhost", "b.example"]\nlisten.udp = ["192.0.2.10:5060"]'
     shutil.copy(CONF / "routing.py", directory)
-    text = (CONF / "sipherd.toml").read_text().replace('udp = ["127.0.0.1:5060"]', 'udp = ["192.0.2.10:5060"]')
-    (directory / "sipherd.toml").write_text(text.replace(old, new, 1))
+    (directory / "sipherd.toml").write_text(f'{required}\nrouting.script = "routing.py"\n{more}')
     return directory / "sipherd.toml"
 
 
@@ -35,34 +34,32 @@ def register(kit: PolicyKit, source: str):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "status", "warnings"),
-    [
-        ("", "", 403, ["protected mode"]),
-        ("protected_mode = true", "", 200, ["authentication"]),
-        ("protected_mode = true", "protected_mode = false", 200, []),
-        ("\nenabled = false", "\nenabled = true", 401, []),
-    ],
+    ("settings", "status", "warnings"),
+    [("", 403, ["protected mode"]), ("node.protected_mode = false", 200, []), ("auth.enabled = true", 401, [])],
 )
-def test_remote_phone_and_warning(tmp_path, old, new, status, warnings):
-    path = shipped_on_public_address(tmp_path, old, new)
+def test_remote_phone_and_warning(tmp_path, settings, status, warnings):
+    path = write_minimal_settings(tmp_path, settings)
     assert register(PolicyKit(settings=path), REMOTE).status == status
     assert [text[:14] for text in open_server_warnings(load_config(path))] == warnings
 
 
+@pytest.mark.parametrize(("settings", "is_found"), [("", False), ("auth.use_domain = false", True)])
+def test_user_is_not_looked_up_in_another_domain(tmp_path, settings, is_found):
+    kit = PolicyKit(settings=write_minimal_settings(tmp_path, settings))
+    assert register(kit, "127.0.0.2:5060").status == 200
+    for domain, rings in (("localhost", True), ("192.0.2.10", True), ("b.example", is_found)):
+        sent = kit.request("INVITE", f"sip:alice@{domain}", source="127.0.0.3:5060")
+        assert sent[-1].line.startswith("INVITE" if rings else "404")
+
+
 def test_protected_mode_serves_only_this_host_and_trusted_addresses(tmp_path):
-    kit = PolicyKit(settings=shipped_on_public_address(tmp_path))
+    kit = PolicyKit(settings=write_minimal_settings(tmp_path))
     kit.add_address(1, "198.51.100.1")
     assert {register(kit, f"{host}:5062").status for host in ("127.0.0.2", "192.0.2.10", "198.51.100.1")} == {200}
     for method in ("INVITE", "MESSAGE", "OPTIONS", "SUBSCRIBE"):
         (sent,) = kit.request(method, "sip:1@198.51.100.99", caller="sip:alice@localhost", source=REMOTE)
         assert sent.line == "403 Protected Mode"
         assert b"[auth] enabled = true" in sent.message.named(b"Warning")[0]
-
-
-def test_every_shipped_configuration_authenticates_or_sets_protected_mode():
-    for path in CONF.rglob("*.toml"):
-        settings = tomllib.loads(path.read_text())
-        assert settings.get("auth", {}).get("enabled") or "protected_mode" in settings["node"], path
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from tests.support.servers.process_harness import SOURCES, wait_for
 
 SETTINGS = """
 [node]
+protected_mode = false
 domains = ["example.com"]
 runtime_dir = "var"
 [listen]

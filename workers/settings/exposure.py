@@ -23,18 +23,11 @@ _PRIVATE_NAME_SUFFIXES: Final = (".internal", ".local", ".localdomain", ".lan", 
 
 
 def open_server_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning if other hosts can reach a server without authentication, unless the operator allows that."""
+    """Yield a warning if protected mode rejects the phones for which a listener seems to be meant."""
     exposed = [host for host in config.listen.hosts if not ip_address(host).is_loopback]
-    if config.auth.enabled or not exposed:
-        return
-    if config.node.protected_mode:
+    if exposed and config.node.protected_mode and not config.auth.enabled:
         yield (
             f"protected mode rejects phones on other hosts that send to {exposed[0]}, because authentication is off: "
-            "set [auth] enabled = true, or [node] protected_mode = false if a firewall or the policy restricts access"
-        )
-    elif "protected_mode" not in config.node.model_fields_set:
-        yield (
-            f"authentication is off, so any host that reaches {exposed[0]} may register and call as any user: "
             "set [auth] enabled = true, or [node] protected_mode = false if a firewall or the policy restricts access"
         )
 

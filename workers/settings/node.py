@@ -75,10 +75,10 @@ class NodeSettings(SettingsSection):
     Registrations survive a reboot if it is on a local disk, and only a restart if it is on a tmpfs.
     """
 
-    protected_mode: Annotated[StrictBool, RELOADABLE] = False
+    protected_mode: Annotated[StrictBool, RELOADABLE] = True
     """While `[auth]` is off, serve only clients on this host, gateways, trusted addresses and cluster
-    nodes; others get 403. Set it to false if a firewall or the policy restricts access. If it is
-    omitted, all clients are served, with a warning.
+    nodes; others get 403. Set it to false if a firewall or the policy restricts access, or if
+    a backend authenticates the phones.
     """
 
     _secret_reference: str = ""

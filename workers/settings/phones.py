@@ -134,9 +134,9 @@ class AuthSettings(SettingsSection):
     realm: Annotated[StrictStr, Field(max_length=256), AfterValidator(_validate_realm), RELOADABLE] = ""
     """Realm for all users. Empty: the user's domain."""
 
-    algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), RELOADABLE] = ("SHA-256", "MD5")
-    """Digest algorithms to offer. Some clients give up if they are offered any but MD5, so the shipped files list only
-    that. Omit those for which the `subscriber` table has no hash column.
+    algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), RELOADABLE] = ("MD5",)
+    """Digest algorithms to offer. Some clients give up if they are offered any but MD5. Omit those for which the
+    `subscriber` table has no hash column.
     """
 
     algorithm_order: Annotated[Literal["strongest", "listed"], RELOADABLE] = "strongest"
@@ -157,7 +157,7 @@ class AuthSettings(SettingsSection):
     few phones support it.
     """
 
-    allow_rfc2069: Annotated[StrictBool, RELOADABLE] = False
+    allow_rfc2069: Annotated[StrictBool, RELOADABLE] = True
     """Accept credentials without qop (RFC 2069), as old phones and some SIP libraries send them. Such a nonce is
     valid for one request.
     """
@@ -176,10 +176,9 @@ class AuthSettings(SettingsSection):
     nonces: Annotated[WholeNumber, Field(ge=100, le=100_000_000)] = 100_000
     """Capacity of the nonce table, 50 bytes per entry. Allow one per phone and `nonce_lifetime`."""
 
-    use_domain: Annotated[StrictBool, Field(examples=[True])] = True
-    """Treat equal user names in different domains as different users (OpenSIPS' `use_domain`). If
-    neither this nor `enabled` is set, a user who is not registered in one domain is looked up in
-    the others.
+    use_domain: StrictBool = True
+    """Treat equal user names in different domains as different users (OpenSIPS' `use_domain`), also while
+    authentication is off. If it is false, a user who is not registered in one domain is looked up in the others.
     """
 
     calculate_ha1: StrictBool = False

@@ -74,7 +74,7 @@ def registrar_options(config: Config, host_names: Sequence[bytes] = ()) -> dict[
     return {
         **dict(config.registrar),
         "hosts": list(host_names),
-        "use_domain": config.is_domain_part_of_user_identity,
+        "use_domain": config.auth.use_domain,
         "tag": config.location.sharing_tag.encode(),
         "replicated": config.is_data_kind_replicated("location") or config.storage.mode in MIRRORED_TO_DB_MODES,
         "node": config.node.id,

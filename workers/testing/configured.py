@@ -11,6 +11,7 @@ from typing import Any, Final
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
+from proxy.features.auth.authentication import Authentication
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.features.media.anchoring import MediaAnchor
@@ -18,6 +19,7 @@ from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_lo
 from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
 from proxy.features.policy_tools.services import PolicyServices
+from proxy.features.toll_fraud.protected_mode import ProtectedMode
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
@@ -101,6 +103,8 @@ def apply_config(
     download = fake_certificate_download(config.stir, worker)
     resources = FeatureResources(SIGNING_SECRET, pipes, files, emergency, download)
     install_reloadable_features(worker, config, resources)
+    if Authentication in worker.features:  # the kit's users enable it without `[auth]`
+        worker.features[ProtectedMode] = None
 
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:

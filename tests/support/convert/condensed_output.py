@@ -12,6 +12,8 @@ from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text
 
 BOILERPLATE = (  # boilerplate present in every conversion
+    "protected_mode = false                 # the script decides which senders are served\n",
+    "[node]\n\n",
     '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
     '[registrar]\nshort_expires = "raise"                # same as the original server\n'

@@ -30,6 +30,7 @@ CALLER, CALLEE, MOBILE, OFFICE = "12155551212", "12125551213", "13015550100", "1
 NEXT_HOP = "192.0.2.50"
 SETTINGS = f"""
 [node]
+protected_mode = false
 domains = ["example.com"]
 [listen]
 udp = ["192.0.2.100:5060"]

@@ -20,6 +20,7 @@ async def call(request):
 def start_call(directory, restart):
     (directory / "routing.py").write_text(POLICY)
     (directory / "sipherd.toml").write_text(
+        "[node]\nprotected_mode = false\n"
         f'[routing]\nscript = "routing.py"\nring_timeout_restart = "{restart}"\n[dialog]\nenabled = true\n'
     )
     kit = PolicyKit(settings=directory / "sipherd.toml")

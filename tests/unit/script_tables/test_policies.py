@@ -23,6 +23,7 @@ async def on_request(request):
 
 SETTINGS = """
 [node]
+protected_mode = false
 domains = ["example.com"]
 [routing]
 script = "policy.py"
@@ -48,7 +49,7 @@ def test_a_policy_counts_and_bans(tmp_path, settings):
 
 def test_undeclared_table_causes_a_500(tmp_path):
     (tmp_path / "policy.py").write_text(SCRIPT)
-    (tmp_path / "sipherd.toml").write_text('[routing]\nscript = "policy.py"\n')
+    (tmp_path / "sipherd.toml").write_text('node.protected_mode = false\nrouting.script = "policy.py"\n')
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     assert kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] == "500"
     assert "there is no [tables.calls]" in kit.log[0]

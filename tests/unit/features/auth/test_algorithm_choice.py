@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
 
 from loadtests.phones.credentials import Credentials
-from tests.support.features.toll_fraud_agents import DAVE, PASSWORD, ROOT, Site
+from tests.support.features.toll_fraud_agents import DAVE, PASSWORD, Site
 
 POLICY = """import sipherd
 @sipherd.on_request("REGISTER")
@@ -65,12 +64,3 @@ def test_algorithm_must_be_configured(tmp_path, names):
     site = make_site(tmp_path)
     assert site.dave.register("", f"X-Algorithms: {names}") == 500
     assert "those in [auth] algorithms (SHA-256, MD5)" in "".join(site.kit.log)
-
-
-def test_shipped_configurations_offer_only_md5():
-    texts = {path.name: path.read_text() for path in (ROOT / "conf").rglob("*.toml")}
-    for page in (ROOT / "docs").glob("*.md"):
-        texts |= {f"{page.name} {n}": x for n, x in enumerate(re.findall(r"(?s)```toml\n(.*?)```", page.read_text()))}
-    sections = {name: tomllib.loads(text)["auth"] for name, text in texts.items() if "\n[auth]\n" in text}
-    assert len(sections) > 10
-    assert [name for name, section in sections.items() if section.get("algorithms") != ["MD5"]] == []

@@ -374,10 +374,6 @@ def test_installed_package_uses_bundled_default_policy(tmp_path):
 @pytest.mark.parametrize(
     ("text", "attribute", "value"),
     [
-        ("", "is_domain_part_of_user_identity", False),
-        ("[auth]\nuse_domain = true", "is_domain_part_of_user_identity", True),
-        ("[auth]\nenabled = true", "is_domain_part_of_user_identity", True),
-        ("[auth]\nenabled = true\nuse_domain = false", "is_domain_part_of_user_identity", False),
         ("[push]\nmax_expires = 9_000", "max_registration_seconds", 7_200),
         ("[push]\nurl = 'http://h'\nmax_expires = 9_000", "max_registration_seconds", 9_000),
         ("[push]\ngoogle_account = '/dev/null'\nmax_expires = 9_000", "max_registration_seconds", 9_000),

@@ -60,7 +60,7 @@ def test_tombstones_are_kept_when_bindings_are_shared(settings, replicated):
     tags = {"location": {"sharing_tag": "vip"}, "dialog": {"sharing_tag": "other"}}
     config = Config.model_validate({"node": {"id": 9}, **settings, **tags})
     options = registrar_options(config)
-    others = {"use_domain": False, "tag": b"vip", "node": 9, "push": None, "hosts": []}
+    others = {"use_domain": True, "tag": b"vip", "node": 9, "push": None, "hosts": []}
     passed_on = config.registrar.model_dump()
     assert options == passed_on | others | {"replicated": replicated}
 

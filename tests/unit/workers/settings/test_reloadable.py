@@ -18,7 +18,7 @@ from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.uac.credentials import PartyCredentials
 from proxy.limits.algorithms import ALGORITHM_RED
 from proxy.limits.source_keys import parse_source_key
-from proxy.sip.digest_algorithms import MD5
+from proxy.sip.digest_algorithms import SHA_256
 from tests.support.features.digest_auth import AuthWorld
 from tests.support.workers.changed_settings import IDLE_LOOP, with_setting
 from tests.support.workers.udp_worker import Harness
@@ -31,10 +31,10 @@ from workers.udp.revision import PreparedWorkerConfig
 # (section, setting, new value) -> (function that reads it from a worker, expected result)
 # fmt: off
 APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
-    ("auth", "algorithms", ("MD5",)): (
-        lambda w: w.features[Authentication].rules.algorithms, (MD5,)),
-    ("auth", "allow_rfc2069", True): (
-        lambda w: w.features[Authentication].rules.allow_rfc2069, True),
+    ("auth", "algorithms", ("SHA-256",)): (
+        lambda w: w.features[Authentication].rules.algorithms, (SHA_256,)),
+    ("auth", "allow_rfc2069", False): (
+        lambda w: w.features[Authentication].rules.allow_rfc2069, False),
     ("auth", "bind_source", True): (
         lambda w: w.features[Authentication].nonce_issuer.binds_nonce_to_source,
         True,

@@ -19,6 +19,7 @@ from workers.testing.policy_kit import as_datagram, credentials
 EXAMPLES = Path(__file__).resolve().parents[4] / "conf" / "examples"
 SETTINGS = """
 [node]
+protected_mode = false
 domains = ["office.example"]
 
 [listen]
