@@ -38,10 +38,12 @@ from workers.control.http_endpoint import (
 )
 from workers.control.https import HttpsCertificate, TlsSession
 from workers.control.markup import SCRIPT, STYLESHEET
-from workers.control.operators import Operator, find_account_by_password
+from workers.control.operators import Operator, find_account_by_password, find_user_name
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.child import ChildProcessContext
+from workers.settings.control import ManagementAccount
 from workers.settings.value_types import Endpoint
+from workers.system.socket_owner import find_peer_uid, is_operator
 
 # the request handler that also serves `sipherd ctl`
 RpcHandler = Callable[[bytes, Operator], Awaitable[CommandResponseBody]]
@@ -65,6 +67,7 @@ _SECURITY_HEADERS: Final = (
     ("Cache-Control", "no-store"),
 )
 _MAX_FORM_FIELDS: Final = 20
+_FORWARDING_HEADERS: Final = (b"forwarded", b"x-forwarded-for")
 
 
 class HttpCommandEndpoint(HttpEndpoint):
@@ -108,20 +111,34 @@ class HttpCommandEndpoint(HttpEndpoint):
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
         elif b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN)
-        self._identify_by_password(request)
+        if self._process_context.config.control.needs_password:
+            self._find_account(request)
 
-    def _identify_by_password(self, request: h11.Request, source: str = "") -> Operator:
-        """Return the sender of a request for `/mi` or the status page, or raise a 401."""
-        settings, authorization = self._process_context.config.control, dict(request.headers).get(b"authorization")
-        interface = "page" if request_path(request) == _STATUS_PAGE_PATH else "mi"
-        if not settings.needs_password:
-            return Operator("anonymous", source, interface)
+    def _find_account(self, request: h11.Request) -> ManagementAccount:
+        """Return the account whose password a request has, or raise a 401."""
+        authorization = dict(request.headers).get(b"authorization")
         if not authorization:
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=BASIC_CHALLENGE)
-        account = find_account_by_password(settings.all_accounts, authorization)
+        account = find_account_by_password(self._process_context.config.control.all_accounts, authorization)
         if account is None:
             raise HttpWrongPassword(_basic_auth_username(authorization))
-        return Operator(account.name, source, interface, account.access == "full")
+        return account
+
+    def _identify_sender(self, request: h11.Request, stream: BufferedSocketStream) -> Operator:
+        """Return the sender of a request for `/mi` or the status page, or raise a 401 or 403."""
+        interface = "page" if request_path(request) == _STATUS_PAGE_PATH else "mi"
+        if self._process_context.config.control.needs_password:
+            account = self._find_account(request)
+            return Operator(account.name, stream.peer_ip, interface, account.access == "full")
+        if any(name in _FORWARDING_HEADERS for name, _ in request.headers):  # the proxy's user is not the sender
+            raise HttpRejection(HTTPStatus.FORBIDDEN, "A request through a reverse proxy needs [control] accounts.")
+        uid = find_peer_uid(stream.connection)
+        name = "unknown" if uid is None else find_user_name(uid)
+        if uid is None or not is_operator(uid):
+            self._log.warning("login refused", source=stream.peer_ip, user=name, reason="not in the server's group")
+            remedy = "add it to the server's group, or define [control] accounts"
+            raise HttpRejection(HTTPStatus.FORBIDDEN, f"The system user {name} may not manage this server: {remedy}.")
+        return Operator(name, stream.peer_ip, interface)
 
     def _check_browser_request(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
@@ -134,9 +151,9 @@ class HttpCommandEndpoint(HttpEndpoint):
         if not host or headers.get(b"origin", b"").partition(b"://")[2] != host:
             raise HttpRejection(HTTPStatus.FORBIDDEN, "Changes are accepted only from this server's own status page.")
 
-    async def respond(self, request: h11.Request, body: bytes, source: str) -> HttpResponse:
+    async def respond(self, request: h11.Request, body: bytes, stream: BufferedSocketStream) -> HttpResponse:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
-        operator, is_post = self._identify_by_password(request, source), request.method == b"POST"
+        operator, is_post = self._identify_sender(request, stream), request.method == b"POST"
         if request_path(request) == _STATUS_PAGE_PATH:
             form = body if is_post else request.target.partition(b"?")[2]
             try:

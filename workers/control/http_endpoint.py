@@ -145,8 +145,8 @@ class HttpEndpoint(ABC):
         """Return the response for a path, if it depends on nothing else."""
         raise NotImplementedError
 
-    async def respond(self, request: h11.Request, body: bytes, source: str) -> HttpResponse:
-        """Return the response to a complete request from the IP address `source`. Override this or `handle_request`."""
+    async def respond(self, request: h11.Request, body: bytes, stream: BufferedSocketStream) -> HttpResponse:
+        """Return the response to a complete request. Override this or `handle_request`."""
         return await self.handle_request(request_path(request))
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
@@ -170,7 +170,7 @@ class HttpEndpoint(ABC):
                     raise HttpRejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
                 body = await _read_body(stream, http)
             self.connections.mark_recently_used(stream)
-            response = await self.respond(request, body, stream.peer_ip)
+            response = await self.respond(request, body, stream)
         except HttpRejection as error:
             response = error.response if request is None else self.rejection_response(request, error)
             if isinstance(error, HttpWrongPassword):

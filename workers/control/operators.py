@@ -7,15 +7,14 @@ import hmac
 import pwd
 import re
 import socket
-import struct
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from workers.runtime.logs import Log
 from workers.settings.control import ManagementAccount
+from workers.system.socket_owner import read_unix_peer
 
-_PEER_CREDENTIALS: Final = struct.Struct("iII")  # PID, UID, GID
 _URI_PASSWORD: Final = re.compile(r"((?:sips?:|://)[^:@\s]{0,256}:)[^@\s]{1,256}@", re.IGNORECASE)
 CLUSTER_INTERFACE: Final = "cluster"
 SOCKET_INTERFACE: Final = "socket"
@@ -53,13 +52,13 @@ class Operator(NamedTuple):
 
 def identify_local_operator(connection: socket.socket) -> Operator:
     """Return the system user at the other end of a Unix socket."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
-    return Operator(_find_user_name(uid), f"pid:{pid}", SOCKET_INTERFACE)
+    pid, uid = read_unix_peer(connection)
+    return Operator(find_user_name(uid), f"pid:{pid}", SOCKET_INTERFACE)
 
 
 @lru_cache(256)  # the lookup may go to a directory server
-def _find_user_name(uid: int) -> str:
+def find_user_name(uid: int) -> str:
+    """Return the name of a system user, for the audit log."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

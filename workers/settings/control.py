@@ -1,7 +1,7 @@
 """The `[control]` section: HTTP access to management commands, and the event history."""
 
 import ipaddress
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, ClassVar, Final, Literal, Self
 
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
@@ -52,6 +52,10 @@ def _check_token(setting: str, token: str) -> None:
 class ControlSettings(SettingsSection):
     """HTTP management interface (MI) and status page; see docs/management.md."""
 
+    removed_settings: ClassVar[dict[str, str]] = {
+        "token_closes_mi": "delete the line; without a password, /mi admits only root and the server's user and group"
+    }
+
     http: Annotated[
         Endpoint | None,
         BeforeValidator(_parse_control_address),
@@ -90,8 +94,8 @@ class ControlSettings(SettingsSection):
     """User name for HTTP Basic authentication."""
 
     password: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_CONTROL_PASSWORD"]), RELOADABLE] = ""
-    """Password for HTTP Basic authentication, with full access. Any address other than 127.0.0.1 and ::1 needs this
-    or `accounts`.
+    """Password for HTTP Basic authentication, with full access. Without this or `accounts`, `/mi` and the status page
+    admit only local clients that run as root, or as the server's user or group.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
@@ -99,11 +103,6 @@ class ControlSettings(SettingsSection):
     """Bearer token that enables the provisioning API at `/api/v1`; see docs/provisioning.md.
     A reload can change it, but adding or removing it needs a restart.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
-    """
-
-    token_closes_mi: Annotated[StrictBool, RELOADABLE] = False
-    """Close `/mi` and the status page if `api_token` is the only credential. Otherwise they are then open to all local
-    users, with a warning.
     """
 
     changes: StrictBool = False
@@ -144,8 +143,8 @@ class ControlSettings(SettingsSection):
 
     @property
     def needs_password(self) -> bool:
-        """True if `/mi` and the status page reject anonymous requests."""
-        return bool(self.password or self.accounts or (self.api_token and self.token_closes_mi))
+        """True if `/mi` and the status page need a password. Otherwise they admit the users of the control socket."""
+        return bool(self.password or self.accounts or (self.api_token and (self.is_remote or self.proxies)))
 
     @property
     def is_remote(self) -> bool:

@@ -25,6 +25,7 @@ from workers.control.api.recording import RECORDING_METHODS, find_call_id, handl
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
+from workers.control.connections import BufferedSocketStream
 from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
 from workers.control.http_endpoint import (
     MAX_BODY_BYTES,
@@ -114,13 +115,13 @@ class ApiEndpoint(HttpCommandEndpoint):
         headers = {**dict(response.headers), **dict(plain_response.headers)}
         return response._replace(headers=tuple(headers.items()))
 
-    async def respond(self, request: h11.Request, body: bytes, source: str) -> HttpResponse:
+    async def respond(self, request: h11.Request, body: bytes, stream: BufferedSocketStream) -> HttpResponse:
         """Return the response to a complete request that `reject_if_not_allowed` has accepted."""
         if not _is_api_request(request):
-            return await super().respond(request, body, source)
+            return await super().respond(request, body, stream)
         if request_path(request).decode() == _OPENAPI_DOCUMENT_PATH:
             return _json_response(HTTPStatus.OK, self._openapi_document)
-        operator = self._identify_by_token(request, source)
+        operator = self._identify_by_token(request, stream.peer_ip)
         if request.method not in READ_ONLY_HTTP_METHODS and not operator.may_change:
             self._audit(request, operator, HTTPStatus.FORBIDDEN.value)
             raise HttpRejection(HTTPStatus.FORBIDDEN, f"The account {operator.name} is read-only.")

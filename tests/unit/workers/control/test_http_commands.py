@@ -8,6 +8,7 @@ import re
 import signal
 import socket
 from contextlib import ExitStack
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -24,7 +25,6 @@ from workers.control.connections import BufferedSocketStream
 from workers.control.http_commands import HttpCommandEndpoint
 from workers.control.metrics import MetricsEndpoint
 from workers.settings.control import ControlSettings
-from workers.settings.exposure import management_warnings
 from workers.settings.value_types import Endpoint
 
 LOCAL = "127.0.0.1:9100"
@@ -218,9 +218,12 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
 def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypatch):
     endpoint = HttpCommandEndpoint(context, ADDRESS, None, CommandRegistry(context), ForkedProcessRunner(context))
     post = h11.Request(method="POST", target="/", headers=[("Host", LOCAL)])
-    pressed = asyncio.run(endpoint.respond(post, b"q=%C3%A4+b", ""))
+    server, client = socket.socketpair()
+    with server, client:
+        stream = SimpleNamespace(connection=server, peer_ip="")
+        pressed = asyncio.run(endpoint.respond(post, b"q=%C3%A4+b", stream))
+        assert asyncio.run(endpoint.respond(post, b"q=\xff", stream)).status == 303
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
-    assert asyncio.run(endpoint.respond(post, b"q=\xff", "")).status == 303
     assert b"<h2>Phones</h2>" in http_request(context, "GET /?phones=", {})[1]
     assert b"<title>who?</title>" in http_request(context, "GET /?q=who?", {})[1]
     assert http_request(context, "HEAD /?" + "a&" * 20, {}) == (400, b"")
@@ -307,12 +310,6 @@ def test_client_that_does_not_read_response_times_out(context):
     endpoint.response_timeout_s = 0.0
     with pytest.raises(TimeoutError):
         raw_http_response(endpoint, CHUNKED % b"1\r\nx\r\n")
-
-
-@pytest.mark.parametrize(("closes", "status", "warnings"), [(False, 200, 1), (True, 401, 0)])
-def test_token_alone_closes_the_commands_or_causes_a_warning(context, closes, status, warnings):
-    assert http_request(context, "POST /mi", {}, b"{}", http=LOCAL, api_token="t", token_closes_mi=closes)[0] == status
-    assert len([*management_warnings(context.config)]) == warnings
 
 
 @pytest.mark.parametrize("rest", [b"", b"Content-Length: 9\r\n\r\n{", b"Transfer-Encoding: chunked\r\n\r\n9\r\n{"])

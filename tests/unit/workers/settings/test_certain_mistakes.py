@@ -34,6 +34,7 @@ MISTAKES = [
         "anyone can forge events",
         ("MDEy", "xK9q"),
     ),
+    (f"{API}token_closes_mi = true", "has been removed: delete the line", ("token_closes_mi = true", "")),
     (TRUNK + '{ uri = "sip:a.test", username = "u" }', "username has no password", ('"u"', '"u", password = "p"')),
     (TRUNK + '{ uri = "sip:a.test;transport=tcp" }', "tcp address", ("[di", '[listen]\ntcp = ["127.0.0.1"]\n[di')),
     (TRUNK + '{ uri = "sip:[2001:db8::1]" }', "an IPv6 address", ("[di", '[listen]\nudp = ["[::1]"]\n[di')),
