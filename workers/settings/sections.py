@@ -112,15 +112,6 @@ class Config(SettingsSection):
         return self
 
     @property
-    def is_domain_part_of_user_identity(self) -> bool:
-        """True if alice@a.example and alice@b.example are different users.
-
-        With authentication enabled, this is the value of `[auth] use_domain`. With authentication
-        disabled, it is True only if the configuration file explicitly sets `use_domain = true`.
-        """
-        return self.auth.use_domain and (self.auth.enabled or "use_domain" in self.auth.model_fields_set)
-
-    @property
     def max_registration_seconds(self) -> int:
         """The maximum lifetime of a registered contact, in seconds."""
         push_max_expires = self.push.max_expires if self.push.supported_providers else 0
