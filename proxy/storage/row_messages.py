@@ -13,14 +13,15 @@ whose announced hash differs.
 `ROW_SYNC_RESPONSE` (3): the response, in JSON. It holds the records of the differing buckets,
 starting at the requested bucket, each as [table, key, version, checksum, rows]. A record without
 rows was deleted. `next` is the bucket to continue with, or 0 at the end. `columns` lists the column
-names of each table.
+names of each table. `fields` has the field versions of users by record ID (`user_fields.py`). Without
+them, as from version 1.4, all fields have the version of the record.
 """
 
 from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from struct import Struct, error
 from typing import Any, Final, NamedTuple
@@ -28,6 +29,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from proxy.storage.provisioned import MAX_BIGINT, SYNC_BUCKET_COUNT
+from proxy.storage.user_fields import CREATION, FieldVersions
 
 ALL_ROWS_HASH_ANNOUNCEMENT: Final = 1
 ROW_SYNC_REQUEST: Final = 2
@@ -66,6 +68,7 @@ class DatabaseSyncResponse(NamedTuple):
     columns: dict[str, list[str]]
     records: list[ProvisionedRecord]
     next_bucket_index: int
+    field_versions: Mapping[int, FieldVersions] = {}  # by record ID
 
 
 def table_names_hash(tables: Sequence[str]) -> int:
@@ -104,6 +107,8 @@ def encode_database_sync_response(tables_hash: int, response: DatabaseSyncRespon
     """
     records = [tuple(record) for record in response.records]
     document = {"columns": response.columns, "rows": records, "next": response.next_bucket_index}
+    if response.field_versions:
+        document["fields"] = {str(record_id): each for record_id, each in response.field_versions.items()}
     return _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_RESPONSE, tables_hash) + _encode_json(document)
 
 
@@ -149,7 +154,10 @@ def _parse_sync_response(document: dict[str, Any]) -> DatabaseSyncResponse:
         if not has_valid_numbers or any(len(row) != width for row in rows) or bool(checksum) != bool(rows):
             raise ValueError("inconsistent record")
         records.append(ProvisionedRecord(table, [str(item) for item in key], version, checksum, rows))
-    return DatabaseSyncResponse(columns, records, int(document["next"]))
+    fields = {int(record_id): each for record_id, each in document.get("fields", {}).items()}
+    if not all(isinstance(version, int) for each in fields.values() for version in (each[CREATION], *each.values())):
+        raise ValueError("inconsistent field versions")
+    return DatabaseSyncResponse(columns, records, int(document["next"]), fields)
 
 
 def _json_default(value: Any) -> str:

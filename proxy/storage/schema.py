@@ -414,6 +414,13 @@ provisioned_row_versions_table = _table(
     _number_column("told", None, _UNSIGNED_BIGINT),
     _number_column("here", None, _UNSIGNED_BIGINT),
 )
+# Not in OpenSIPS: when each column and setting of a replicated user was changed.
+provisioned_field_versions_table = _table(
+    "sipherd_provisioned_fields",
+    Column("id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    _number_column("version", None, _UNSIGNED_BIGINT),
+    Column("fields", Text, nullable=False),
+)
 
 # Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`.
 # There are two

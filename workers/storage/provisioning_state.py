@@ -6,14 +6,13 @@ of other cluster nodes.
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, bindparam, delete, inspect, or_, select, text
+from sqlalchemy import ColumnElement, Connection, delete, inspect, or_, select
 
 from proxy.errors import SipherdError
 from proxy.storage import schema
@@ -37,8 +36,12 @@ from proxy.storage.row_messages import (
     provisioned_record_size,
 )
 from proxy.storage.statements import build_upsert_for_row_version
+from proxy.storage.user_fields import CREATION, FieldVersions
 from workers.runtime.logs import Log
+from workers.storage import field_versions
+from workers.storage.change_token import read_change_token
 from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.field_versions import MERGED_TABLE, MergedUser
 from workers.storage.provisioned_table import (
     ROWS_PER_PAGE,
     ProvisionedRow,
@@ -59,11 +62,6 @@ _MAX_URGENT_RECORDS: Final = 32
 _MAX_URGENT_RECORD_BYTES: Final = 1_024
 _STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordVersionAndChecksums(0, 0, 0)
 
-_TABLE_UPDATE_TIMES_QUERY: Final = text(
-    "SELECT table_name, create_time, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
-    " FROM information_schema.tables"
-    " WHERE table_schema = DATABASE() AND table_name IN :tables ORDER BY table_name"
-).bindparams(bindparam("tables", expanding=True))
 KeyColumnValuesPerRecord = list[list[str]]
 ChangedKeysByTable = dict[str, KeyColumnValuesPerRecord]
 _replication_state_table = schema.provisioned_row_versions_table
@@ -101,6 +99,7 @@ class ProvisioningSyncState:
         # changes not yet reported; kept across failures
         self._changed_keys_not_yet_returned: ChangedKeysByTable = {}
         self._urgent_record_ids: deque[int] = deque(maxlen=_MAX_URGENT_RECORDS)
+        self._has_all_field_versions = False
 
     # -- Replication state -------------------------------------------------------------------------
 
@@ -198,13 +197,13 @@ class ProvisioningSyncState:
 
         This runs every second and must be cheap.
         """
-        marker = _read_database_change_token(connection, list(self.record_index.record_states_by_table))
+        marker = read_change_token(connection, list(self.record_index.record_states_by_table))
         has_changed = bool(marker != self._last_database_change_token)
         self._last_database_change_token = marker
         return has_changed
 
     def _scan_table(self, name: str, now_ms: int) -> None:
-        token = self.read_only_database.run_in_transaction(lambda item: _read_database_change_token(item, [name]))
+        token = self.read_only_database.run_in_transaction(lambda item: read_change_token(item, [name]))
         if self._change_token_by_table.get(name) == token and name not in self._record_ids_to_recheck:
             return
         self._change_token_by_table.pop(name, None)
@@ -234,10 +233,27 @@ class ProvisioningSyncState:
             keys = self._update_record_replication_states(name, chunk, scan_result, now_ms)
             self._changed_keys_not_yet_returned.setdefault(name, []).extend(keys)
         self._never_scanned_tables.discard(name)
+        if name == MERGED_TABLE and not self._has_all_field_versions:
+            self._add_missing_field_versions(self.provisioned_tables_by_name[name])
         # stored last, so that a failed scan is repeated
         self._scanned_row_ranges_by_table[name] = pages
         if not changed:
             self._change_token_by_table[name] = token
+
+    def _add_missing_field_versions(self, table: ReplicatedSqlTable) -> None:
+        """Store the fields of the users that release 1.4 has replicated, so that their next change can be merged."""
+        states = self.record_index.record_states_by_table[table.name]
+
+        def add(connection: Connection, record_ids: Sequence[int]) -> None:
+            query = select(_replication_state_columns.row_key).where(_replication_state_columns.id.in_(record_ids))
+            records = table.fetch_records(connection, [*map(orjson.loads, connection.scalars(query))])
+            fields = {x: field_versions.describe_user(table, rows, states[x].version) for x, rows in records.items()}
+            field_versions.write_fields(connection, fields)
+
+        find = partial(field_versions.list_users_without_fields, states=states)
+        for chunk in split_into_write_chunks(sorted(self.read_only_database.run_in_transaction(find))):
+            self.writable_database.run_in_transaction(partial(add, record_ids=chunk))
+        self._has_all_field_versions = True
 
     def _is_deletion_deferred(self, name: str, deleted_count: int, remaining_count: int, now_ms: int) -> bool:
         """Return True if the deletion of many records from the table `name` must not be replicated yet.
@@ -316,9 +332,19 @@ class ProvisioningSyncState:
                     self._urgent_record_ids.append(record_id)
                 version = next_record_version(now_ms, self.node_id, previous.version if previous else 0)
             new_states.append((table, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum)))
-        self.writable_database.run_in_transaction(
-            lambda connection: self._store_record_replication_states(connection, new_states)
-        )
+
+        def store(connection: Connection) -> None:
+            self._store_record_replication_states(connection, new_states)
+            if table == MERGED_TABLE:
+                users = self.provisioned_tables_by_name[table]
+                rows = users.fetch_records(connection, [key for key, _, _ in changed_records])
+                previous, fields = field_versions.read_fields(connection, [*rows], states), {}
+                for (_, record_id, _), (_, _, state) in zip(changed_records, new_states, strict=True):
+                    current = field_versions.describe_user(users, rows.get(record_id, ()), state.version)
+                    fields[record_id] = field_versions.date_local_change(previous.get(record_id), current)
+                field_versions.write_fields(connection, fields)
+
+        self.writable_database.run_in_transaction(store)
         for (_, record_id, _), (_, _, state) in zip(changed_records, new_states, strict=True):
             self.record_index.set_record_version_and_checksums(table, record_id, state)
 
@@ -344,7 +370,20 @@ class ProvisioningSyncState:
             for urgent in self.read_only_database.run_in_transaction(read).values():
                 records += [record for record in urgent if provisioned_record_size(record) <= _MAX_URGENT_RECORD_BYTES]
         columns = {item: self.provisioned_tables_by_name[item].columns for item in {r.table for r in records}}
-        return DatabaseSyncResponse(columns, records, next_bucket)
+        return DatabaseSyncResponse(columns, records, next_bucket, self._read_field_versions(records))
+
+    def _read_field_versions(self, records: Sequence[ProvisionedRecord]) -> dict[int, FieldVersions]:
+        """Return the field versions of those users among `records` who have been edited since their creation."""
+        record_ids = [record_id_for_key(each.table, each.key) for each in records if each.table == MERGED_TABLE]
+        states = self.record_index.record_states_by_table.get(MERGED_TABLE, {})
+        versions: dict[int, FieldVersions] = {}
+        for chunk in split_into_write_chunks(record_ids):
+            read = partial(field_versions.read_fields, record_ids=chunk, states=states)
+            fields = self.read_only_database.run_in_transaction(read)
+            versions |= {
+                x: each.versions for x, each in fields.items() if each.versions[CREATION] != each.record_version
+            }
+        return versions
 
     def _select_differing_records(
         self, first_bucket: int, peer_checksums: Sequence[int]
@@ -432,25 +471,25 @@ class ProvisioningSyncState:
                 records_by_table[record.table].append(record)
         for name, records in records_by_table.items():
             for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
-                self._apply_records(self.provisioned_tables_by_name[name], response.columns[name], chunk)
+                self._apply_records(self.provisioned_tables_by_name[name], response, chunk)
         return self._pop_changed_keys()
 
     def _apply_records(
-        self, table: ReplicatedSqlTable, columns: list[str], records: Sequence[ProvisionedRecord]
+        self, table: ReplicatedSqlTable, response: DatabaseSyncResponse, records: Sequence[ProvisionedRecord]
     ) -> None:
         """Write provisioned records from another node to a local table, in one transaction.
 
         If the database rejects the transaction, each record is tried separately, and those that
-        still fail are logged. `columns` names the columns of the received rows.
+        still fail are logged. `records` are a part of `response`.
         """
         try:
             states = self.writable_database.run_in_transaction(
-                lambda connection: self._write_records(connection, table, columns, records)
+                lambda connection: self._write_records(connection, table, response, records)
             )
         except SqlStatementRejected as error:
             if len(records) > 1:
                 for record in records:
-                    self._apply_records(table, columns, [record])
+                    self._apply_records(table, response, [record])
             else:
                 self._log_not_replicated(table.name, record_id_for_key(table.name, records[0].key), error)
             return
@@ -468,34 +507,62 @@ class ProvisioningSyncState:
         self,
         connection: Connection,
         table: ReplicatedSqlTable,
-        columns: list[str],
+        response: DatabaseSyncResponse,
         records: Sequence[ProvisionedRecord],
     ) -> list[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]]:
-        keys = [record.key for record in records]
-        local_rows = table.fetch_records(connection, keys)
-        pairs: list[tuple[list[ProvisionedRow], list[list[Any]]]] = []
-        accepted = []
+        keys, columns = [record.key for record in records], response.columns[table.name]
+        local_rows, states = table.fetch_records(connection, keys), self.record_index.record_states_by_table[table.name]
+        accepted = {}
         for record in records:
             record_id = record_id_for_key(table.name, record.key)
-            rows = local_rows.get(record_id, [])
-            state = self.record_index.record_states_by_table[table.name].get(record_id)
             # otherwise it was just changed locally
-            if table.checksum_of_rows(rows) == (state.local_database_checksum if state else 0):
-                pairs.append((rows, record.rows))
-                accepted.append(record)
+            checksum = table.checksum_of_rows(local_rows.get(record_id, []))
+            if checksum == states.get(record_id, _STATE_OF_UNKNOWN_RECORD).local_database_checksum:
+                accepted[record_id] = record
+        merged = self._merge_users(connection, response, accepted, local_rows) if table.name == MERGED_TABLE else {}
+        pairs = [(local_rows.get(x, []), merged.get(x, record).rows) for x, record in accepted.items()]
         table.replace_records(connection, columns, pairs)
         # Read the rows back, because the database may truncate text or run triggers.
         stored = table.fetch_records(connection, keys)
-        new_states = []
-        for record in accepted:
-            local_checksum = table.checksum_of_rows(stored.get(record_id_for_key(table.name, record.key), []))
+        new_states, fields = [], {}
+        for record_id, record in accepted.items():
+            rows, user = stored.get(record_id, []), merged.get(record_id)
+            local_checksum = table.checksum_of_rows(rows)
             state = ProvisionedRecordVersionAndChecksums(record.version, record.checksum, local_checksum)
-            if _loses_user_settings(table, columns, record):  # as an older version, it is fetched again
+            if user is not None and user.has_local_changes:
+                version = next_record_version(0, self.node_id, record.version)
+                state = ProvisionedRecordVersionAndChecksums(version, local_checksum, local_checksum)
+            elif _loses_user_settings(table, columns, record):  # as an older version, it is fetched again
                 state = ProvisionedRecordVersionAndChecksums(record.version - 1, local_checksum, local_checksum)
+            if user is not None:
+                fields[record_id] = field_versions.describe_user(table, rows, state.version, user.versions)
             new_states.append((table.name, record.key, state))
         if new_states:
             self._store_record_replication_states(connection, new_states)
+        if fields:
+            field_versions.write_fields(connection, fields)
         return new_states
+
+    def _merge_users(
+        self,
+        connection: Connection,
+        response: DatabaseSyncResponse,
+        records: Mapping[int, ProvisionedRecord],
+        local_rows: Mapping[int, list[ProvisionedRow]],
+    ) -> dict[int, MergedUser]:
+        """Return what to store for each of a peer's users, by record ID."""
+        table, states = (
+            self.provisioned_tables_by_name[MERGED_TABLE],
+            self.record_index.record_states_by_table[MERGED_TABLE],
+        )
+        fields, merged = field_versions.read_fields(connection, [*records], states), {}
+        for record_id, record in records.items():
+            rows = [dict(zip(table.columns, row.values, strict=True)) for row in local_rows.get(record_id, ())]
+            local = {CREATION: states.get(record_id, _STATE_OF_UNKNOWN_RECORD).version}
+            local = fields[record_id].versions if record_id in fields else local
+            peer = response.field_versions.get(record_id, {CREATION: record.version})
+            merged[record_id] = field_versions.merge_user(rows, local, response.columns[MERGED_TABLE], record, peer)
+        return merged
 
     def _log_not_replicated(self, table: str, record_id: int, reason: object) -> None:
         """Log a table or record that cannot be replicated, once only."""
@@ -536,35 +603,14 @@ def _loses_user_settings(table: ReplicatedSqlTable, columns: list[str], record: 
     return is_dropped and any(row[columns.index("settings")] for row in record.rows)
 
 
-def _read_database_change_token(connection: Connection, tables: list[str]) -> Any:
-    """Return a value that changes whenever one of the tables is written to."""
-    if connection.dialect.name == "sqlite":
-        # data_version is comparable only within one connection.
-        driver = connection.connection.driver_connection
-        return driver, connection.exec_driver_sql("PRAGMA data_version").scalar()
-    if getattr(connection.dialect, "is_mariadb", False):
-        # update_time has one-second resolution, so a recent value may hide further writes.
-        rows = connection.execute(_TABLE_UPDATE_TIMES_QUERY, {"tables": tables}).all()
-        return rows if not any(row.is_new for row in rows) else time.monotonic()
-    if dialect_family(connection.dialect) == "postgresql":
-        existing = inspect(connection).get_table_names()
-        checksum_queries = [
-            f"SELECT '{name}', sum(hashtextextended(row::text, 0)) FROM \"{name}\" AS row"
-            for name in tables
-            if name in existing
-        ]
-        return connection.exec_driver_sql(" UNION ALL ".join(checksum_queries)).all() if checksum_queries else []
-    names = ", ".join(f"`{name}`" for name in tables)
-    return connection.exec_driver_sql(f"CHECKSUM TABLE {names}").all()
-
-
 def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
-    """Create the table that stores the replication version of each record, if it is missing.
+    """Create the tables that store the replication versions, if they are missing.
 
-    Also remove its entries for records that were deleted long ago.
+    Also remove the entries for records that were deleted long ago.
     """
-    if not inspect(connection).has_table(_replication_state_table.name):
-        _replication_state_table.create(connection)
+    for table in (_replication_state_table, schema.provisioned_field_versions_table):
+        if not inspect(connection).has_table(table.name):
+            table.create(connection)
     purge_version = max(now_ms - _TOMBSTONE_LIFETIME_MS, 0) << NODE_ID_BITS_IN_VERSION
     connection.execute(
         delete(_replication_state_table).where(

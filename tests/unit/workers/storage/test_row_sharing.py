@@ -9,7 +9,7 @@ import sqlite3
 import threading
 import time
 from contextlib import closing
-from itertools import chain, pairwise
+from itertools import chain, pairwise, permutations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -35,6 +35,7 @@ from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_ke
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning, provisioning_state
+from workers.storage.change_token import read_change_token
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioned_table import ReplicatedSqlTable
@@ -44,7 +45,6 @@ from workers.storage.provisioning import (
     ProvisioningReplicator,
     ProvisioningSyncThread,
 )
-from workers.storage.provisioning_state import _read_database_change_token
 from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
@@ -463,7 +463,7 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     results = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: results)
-    assert (_read_database_change_token(connection, ["domain"]) == rows) is not is_new
+    assert (read_change_token(connection, ["domain"]) == rows) is not is_new
 
 
 def raise_unavailable(*_: object) -> None:
@@ -491,7 +491,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     def traces(connection: Any, tables: list[str]) -> Any:
         return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
 
-    monkeypatch.setattr(provisioning_state, "_read_database_change_token", traces)
+    monkeypatch.setattr(provisioning_state, "read_change_token", traces)
 
 
 @pytest.mark.usefixtures("by_checksums")
@@ -512,15 +512,15 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(context, tmp_pat
 
 @pytest.mark.usefixtures("by_checksums")
 def test_write_during_scan_and_later_undo_are_both_detected(context, tmp_path, monkeypatch):
-    side, traces = (Side(context, tmp_path, 1, "domain"), provisioning_state._read_database_change_token)
+    side, traces = (Side(context, tmp_path, 1, "domain"), provisioning_state.read_change_token)
 
     def come_between(*arguments: Any) -> Any:
-        monkeypatch.setattr(provisioning_state, "_read_database_change_token", traces)
+        monkeypatch.setattr(provisioning_state, "read_change_token", traces)
         results = traces(*arguments)
         in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
         return results
 
-    monkeypatch.setattr(provisioning_state, "_read_database_change_token", come_between)
+    monkeypatch.setattr(provisioning_state, "read_change_token", come_between)
     assert scan(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
     assert scan(side) == {"domain": [["a"]]}
@@ -828,3 +828,94 @@ def test_added_tables_are_waited_for_only_if_a_peer_replicates_them(context, mon
     assert not replicator.has_compared_rows
     replicator._main_compared_at -= 5
     assert replicator.has_compared_rows != is_announced
+
+
+SPLIT_CHANGES = {  # what one node does, and the condition that shows it
+    "suspension": ("suspended = 1", "suspended = 1"),
+    "password": ("ha1 = 'new', ha1_sha256 = ''", "ha1 = 'new' AND ha1_sha256 = ''"),
+    "star code": ("settings = json_set(settings, '$.forward', '7')", "settings ->> 'forward' = '7'"),
+    "barring": ("settings = json_set(settings, '$.barred', 'all')", "settings ->> 'barred' = 'all'"),
+    "default": ("settings = json_remove(settings, '$.cap')", "settings ->> 'cap' IS NULL"),
+}
+
+
+def fetch(target: Side, source: Side, is_release_1_4: bool = False) -> None:
+    checksums = target.thread._row_replication_state.record_index.bucket_checksums
+    response = source.thread._row_replication_state.build_sync_response(0, checksums)
+    message = encode_database_sync_response(0, response._replace(field_versions={}) if is_release_1_4 else response)
+    target.thread._row_replication_state.apply_sync_response(decode_database_sync_message(message)[2])
+
+
+def change_at(side: Side, seconds: int, statement: str) -> None:
+    in_database(side, statement)
+    side.thread._row_replication_state.scan_for_changes(1_800_000_000_000 + 1_000 * seconds)
+
+
+def start_with_alice(context: ChildProcessContext, directory: Path, count: int = 2) -> list[Side]:
+    sides = [Side(context, directory, number, "subscriber") for number in range(1, count + 1)]
+    for side in sides:
+        change_at(side, 0, "SELECT 1")
+    add_user(sides[0].url, "alice", "example.com", "example.com", "secret")
+    change_at(sides[0], 1, "UPDATE subscriber SET settings = json_object('cap', 5)")
+    converge(sides)
+    return sides
+
+
+def converge(sides: list[Side]) -> list[tuple[Any, ...]]:
+    """Let the nodes exchange their rows, and return those on which they agree."""
+    for target, source in [*permutations(sides, 2)] * 3:
+        fetch(target, source)
+    rows = [in_database(side, "SELECT ha1, ha1_sha256, suspended, settings FROM subscriber") for side in sides]
+    assert rows == [rows[0]] * len(sides)
+    assert len({side.thread._row_replication_state.record_index.overall_checksum for side in sides}) == 1
+    return rows[0]
+
+
+@pytest.mark.parametrize("names", [*permutations(SPLIT_CHANGES, 2), ("barring", "suspension", "star code")], ids=str)
+def test_changes_of_one_user_during_a_split_are_all_kept(context, tmp_path, names):
+    sides = start_with_alice(context, tmp_path, len(names))
+    for seconds, (side, name) in enumerate(zip(sides, names, strict=True), 2):
+        change_at(side, seconds, f"UPDATE subscriber SET {SPLIT_CHANGES[name][0]}")
+    converge(sides)
+    conditions = " AND ".join(SPLIT_CHANGES[name][1] for name in names)
+    assert in_database(sides[0], f"SELECT username FROM subscriber WHERE {conditions}") == [("alice",)]
+
+
+def test_later_change_of_a_field_wins_although_the_other_node_has_the_later_record(context, tmp_path):
+    one, other = start_with_alice(context, tmp_path)
+    change_at(one, 2, "UPDATE subscriber SET ha1 = 'first', ha1_sha256 = 'first'")
+    change_at(other, 3, "UPDATE subscriber SET ha1 = 'second'")
+    change_at(one, 4, "UPDATE subscriber SET suspended = 1")
+    ((ha1, sha256, is_suspended, _),) = converge([one, other])
+    assert (ha1, sha256 == "first", is_suspended) == ("second", False, 1), "the credentials are one field"
+    change_at(other, 5, "UPDATE subscriber SET suspended = NULL")
+    assert converge([one, other])[0][2] is None
+
+
+def test_edit_does_not_bring_back_a_deleted_user_but_adding_does(context, tmp_path):
+    one, other = start_with_alice(context, tmp_path)
+    change_at(one, 2, "DELETE FROM subscriber")
+    change_at(other, 3, f"UPDATE subscriber SET {SPLIT_CHANGES['star code'][0]}")
+    assert converge([one, other]) == []
+    add_user(other.url, "alice", "example.com", "example.com", "secret")
+    change_at(other, 4, "SELECT 1")
+    assert len(converge([one, other])) == 1
+
+
+def test_users_of_release_1_4_are_merged_after_the_upgrade(context, tmp_path):
+    for side in start_with_alice(context, tmp_path):
+        in_database(side, "DROP TABLE sipherd_provisioned_fields")
+    one, other = sides = [Side(context, tmp_path, number, "subscriber") for number in (1, 2)]
+    for side in sides:
+        change_at(side, 2, "SELECT 1")
+    change_at(one, 3, "UPDATE subscriber SET suspended = 1")
+    change_at(other, 4, "UPDATE subscriber SET ha1 = 'new'")
+    assert converge(sides)[0][::2] == ("new", 1)
+
+
+def test_later_record_of_a_peer_with_release_1_4_wins_whole(context, tmp_path):
+    one, other = start_with_alice(context, tmp_path)
+    change_at(one, 2, "UPDATE subscriber SET suspended = 1")
+    change_at(other, 3, "UPDATE subscriber SET ha1 = 'new'")
+    fetch(one, other, is_release_1_4=True)
+    assert converge([one, other])[0][::2] == ("new", None)
