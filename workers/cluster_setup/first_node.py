@@ -8,7 +8,6 @@ from ipaddress import ip_address
 from itertools import count
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 import zmq
 
@@ -21,6 +20,7 @@ from workers.cluster_setup.toml_edit import set_setting
 from workers.settings.cluster import CLUSTER_PORT, parse_cluster_url
 from workers.settings.file import load_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.own_database import has_local_databases
 from workers.settings.sandbox import Sandbox
 from workers.settings.secret_values import FILE_PREFIX, NeededSecrets
 from workers.settings.sections import Config
@@ -30,7 +30,6 @@ from workers.system.kernel_addresses import is_assigned_address
 from workers.system.systemd_units import SystemdUnits
 
 _KEY_FILE: Final = "cluster.key"
-_LOCAL_DATABASE_HOSTS: Final = (None, "localhost", "127.0.0.1", "::1")
 
 
 def init_cluster(
@@ -143,8 +142,7 @@ def _list_cluster_settings(
     yield "cluster", "shared_key", "true"
     yield "cluster", "tags", f'{{ vip = {{ address = "{virtual_ip}" }} }}'
     yield "cluster", "seed", "true"
-    databases = config.storage.sql_urls if config.needs_storage_process else ()
-    if databases and all(urlsplit(url).hostname in _LOCAL_DATABASE_HOSTS for url in databases):
+    if has_local_databases(config):
         yield "cluster", "provisioned", "true"
 
 

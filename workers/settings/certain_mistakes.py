@@ -11,9 +11,11 @@ from typing import Final
 
 from proxy.constants import SIP_PORT
 from proxy.sip.uri import parse_uri
+from proxy.storage.provisioned import list_replicated_tables
 from workers.settings.cross_checks import SettingProblem
 from workers.settings.gateways import GatewaySettings
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.own_database import is_on_one_machine, leaves_replication_open
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 
@@ -27,6 +29,7 @@ def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
     """Yield the path of each mistaken setting, with a message that names the remedy."""
     yield from _find_published_secrets(config)
     yield from _find_ignored_policy(config)
+    yield from _find_unreplicated_users(config)
     for message in config.streams.websocket_origin_errors:
         yield ("streams", "origins"), message.removesuffix(".")
     for set_name, gateway_set in config.gateways.items():
@@ -61,6 +64,18 @@ def _find_ignored_policy(config: Config) -> Iterator[SettingProblem]:
             return
     if file.exists():
         yield ("routing",), f'{file} would be ignored: set [routing] script = "{file.name}", or remove the file'
+
+
+def _find_unreplicated_users(config: Config) -> Iterator[SettingProblem]:
+    risk = "so a suspended user could still call at another node"
+    if leaves_replication_open(config) and not is_on_one_machine(config):
+        choice = "use keys in place of insecure, and set" if config.cluster.insecure else "set"
+        remedy = f"{choice} provisioned = true, or false if the nodes share the database or it replicates itself"
+        yield ("cluster",), f"[cluster] does not replicate the local database, {risk}: {remedy}"
+    tables = list_replicated_tables(config.cluster.provisioned)
+    if tables and config.auth.enabled and "subscriber" not in tables:
+        remedy = f'write "+{tables[0]}" to add a table to the default ones'
+        yield ("cluster", "provisioned"), f"[cluster] provisioned omits the users, {risk}: {remedy}"
 
 
 def _find_gateway_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:

@@ -269,7 +269,8 @@ class ClusterSettings(ClusterMembershipSettings):
     """Database tables to replicate between nodes that each have their own database; see
     docs/ha-virtual-ip.md#replicating-users-and-gateways. `true` selects all tables of users,
     domains, addresses and gateways, and the dial plan. A list replaces those, unless a name starts with `+`:
-    `["+customers"]` adds a table to them.
+    `["+customers"]` adds a table to them. The default is `true` if the users are in SQLite. With a database server on
+    the node's own machine, the setting is required, because that server may replicate itself.
     """
 
     from_database: StrictBool = False

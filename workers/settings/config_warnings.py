@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES, list_replicated_tables
 from workers.settings.cluster_rules import find_cluster_config_warnings
 from workers.settings.exposure import (
     foreign_address_warnings,
@@ -45,7 +44,6 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
     yield from find_ineffective_settings(config)
     yield from guessable_secret_warnings(config.node)
     yield from find_cluster_config_warnings(config)
-    yield from _replaced_default_tables_warnings(config)
     yield from find_service_warnings(config, SystemdUnits())
     yield from missing_hold_music_warnings(config)
     yield from find_stir_config_warnings(config.stir, now)
@@ -81,15 +79,6 @@ def describe_policy(config: Config) -> str:
     """Return the path of the policy in use, marked as the bundled one if the configuration names none."""
     is_named = "script" in config.routing.model_fields_set
     return str(config.routing.script) if is_named else f"{config.routing.script} (bundled)"
-
-
-def _replaced_default_tables_warnings(config: Config) -> Iterator[str]:
-    tables = list_replicated_tables(config.cluster.provisioned)
-    if tables and set(tables).isdisjoint(DEFAULT_REPLICATED_TABLES):
-        yield (
-            "[cluster] provisioned replaces the default tables, so users and gateways are not replicated: "
-            f'write "+{tables[0]}" to add a table to them'
-        )
 
 
 def _tls_certificate_warnings(tls: TlsSettings, now: float) -> Iterator[str]:

@@ -60,7 +60,7 @@ class _Pair(ActiveStandbyPair):
         text = text.replace("[dialog]", '[dialog]\nsharing_tag = "vip"')
         return text.replace("/var/lib/sipherd", str(node.runtime_dir)) + (
             f'[workers]\nudp = 2\n[cluster]\nbind = "tcp://{NODE_IPS[own]}:5555"\ninsecure = true\nseed = true\n'
-            f'peers.{peer} = "tcp://{NODE_IPS[peer]}:5555"\ntags.vip.address = "{VIRTUAL_IP}"\n'
+            f'peers.{peer} = "tcp://{NODE_IPS[peer]}:5555"\ntags.vip.address = "{VIRTUAL_IP}"\nprovisioned = false\n'
         )
 
 

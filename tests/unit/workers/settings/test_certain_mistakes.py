@@ -10,9 +10,10 @@ import pytest
 from proxy.errors import ConfigError
 from workers.cli import start
 from workers.cli.command_line import check_config_and_policy
+from workers.clusterer import keys
 from workers.control.start_check import find_start_error
 from workers.settings.certain_mistakes import PUBLIC_EXAMPLE_TOKENS, PUBLIC_EXAMPLE_WEBHOOK_SECRET
-from workers.settings.file import load_config
+from workers.settings.file import load_config, load_server_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.supervisor.reload import load_config_revision
@@ -83,3 +84,32 @@ def test_manual_shows_no_token_that_would_be_accepted():
     pages = [*root.glob("docs/**/*.md"), *root.glob("conf/**/*.toml")]
     values = {each for page in pages for each in re.findall(r'(?:token|secret) = "([^"]+)"', page.read_text())}
     assert {each for each in values if not each.startswith(("env:", "file:"))} <= {*PUBLIC_EXAMPLE_SECRETS}
+
+
+MYSQL = 'urls = ["mysql://u:p@{}/sip"]'
+
+
+@pytest.mark.parametrize(
+    ("storage", "cluster", "expected"),
+    [
+        ("", "", "replicates"),
+        ("", "provisioned = false", "does not"),
+        ("", "insecure = true", "use keys"),
+        ("", 'provisioned = ["customers"]', 'write "+customers"'),
+        ("", 'provisioned = ["+customers"]', "replicates"),
+        (MYSQL.format("10.0.0.20"), "", "does not"),
+        (MYSQL.format("127.0.0.1"), "", "set provisioned = true, or false"),
+        (MYSQL.format("127.0.0.1"), "provisioned = false", "does not"),
+    ],
+)
+def test_no_node_keeps_its_users_to_itself_unasked(tmp_path, storage, cluster, expected):
+    keys.generate_key_pair(tmp_path / "cluster.key")
+    security = "" if "insecure" in cluster else 'key_file = "cluster.key"\nshared_key = true'
+    nodes = 'peers = { 1 = "tcp://10.0.0.1:5555", 2 = "tcp://10.0.0.2:5555" }'
+    text = f'[node]\nid = 1\nsecret = "{RANDOM}"\n[auth]\nenabled = true\n[storage]\n{storage}\n'
+    (path := tmp_path / "s.toml").write_text(f"{text}[cluster]\n{nodes}\n{security}\n{cluster}")
+    try:
+        outcome = "replicates" if load_server_config(path).cluster.provisioned else "does not"
+    except ConfigError as error:
+        outcome = error.errors[0].rpartition(": ")[2]
+    assert outcome.startswith(expected)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES, group_replicated_tables
-from workers.settings.config_warnings import find_config_warnings
 from workers.settings.policy_code import compile_policy
 from workers.settings.policy_tables import find_policy_tables, unreplicated_table_warnings
 from workers.settings.sections import Config
@@ -75,10 +74,3 @@ def test_table_that_is_read_but_not_replicated_gets_a_warning(tmp_path, setting,
     policy = compile_with(tmp_path, "GLOBAL, 'INSERT INTO log SELECT * FROM location'")
     found = [*unreplicated_table_warnings(config_with(*setting), policy)]
     assert [text.endswith('add "+rates" to [cluster] provisioned') for text in found] == [True] * warnings
-
-
-@pytest.mark.parametrize(("setting", "warns"), [(["rates"], True), (["+rates"], False), (["subscriber", "t"], False)])
-def test_list_that_drops_all_default_tables_gets_a_warning(setting, warns):
-    assert (
-        any("replaces the default tables" in text for text in find_config_warnings(config_with(*setting), 0)) == warns
-    )
