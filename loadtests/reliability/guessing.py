@@ -68,7 +68,7 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
         config = ("-c", str(server.config_path))
         server.run_command("db", "create", *config)
         for number in range(user_count // 2):
-            server.run_command("db", "add-user", f"user{number}@{DOMAIN}", *config, stdin_text=_CORRECT_PASSWORD)
+            server.run_command("user", "add", f"user{number}@{DOMAIN}", *config, stdin_text=_CORRECT_PASSWORD)
         with server:
             address = (server.host, server.port)
             correct_statuses = [PasswordGuesser(address, "user0").guess(_CORRECT_PASSWORD, 0)]

@@ -145,7 +145,7 @@ def _run_sipherd(server: UpgradableServer, *arguments: str) -> str:
 def restore_as_new_version(server: UpgradableServer) -> bool:
     """Back the server up, erase it, and restore it with the new version. Return True if nothing is missing."""
     archive, bindings = str(server.directory / "backup.tar.gz"), server.bindings().keys()
-    _run_sipherd(server, "db", "add-user", _USER)
+    _run_sipherd(server, "user", "add", _USER)
     _run_sipherd(server, "backup", archive)
     server.kill_all_processes()
     shutil.rmtree(server.runtime_dir)

@@ -27,7 +27,7 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 from workers.storage.setup import create_tables
 
 _CAPACITY: Final = 100_000
-_COMMANDS: Final = ("health", "ctl uptime", "reload", "check", "db users")
+_COMMANDS: Final = ("health", "ctl uptime", "reload", "check", "user list")
 
 
 def _create_nodes(directory: Path) -> list[Sipherd]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from proxy.errors import CorruptRecord, LockTimeout
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
@@ -48,13 +50,20 @@ class LocationEditor:
 
         If `source_address` is given, remove only the binding with that source address.
         """
+        return self._remove(aor, lambda binding: _matches_contact(binding, contact, source_address), now, now_ms)
+
+    def remove_bindings(self, aor: bytes, is_selected: Callable[[Binding], bool], now_ms: int) -> bool:
+        """Remove the selected bindings of an AoR; return False if there is none."""
+        return self._remove(aor, is_selected, now_ms // 1_000, now_ms)
+
+    def _remove(self, aor: bytes, is_selected: Callable[[Binding], bool], now: int, now_ms: int) -> bool:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            bindings = [binding for binding in live if _matches_contact(binding, contact, source_address)]
+            bindings = [binding for binding in live if is_selected(binding)]
             if not bindings:
                 return False
-            remaining = [binding for binding in live if not _matches_contact(binding, contact, source_address)]
+            remaining = [binding for binding in live if not is_selected(binding)]
             if self._commit(aor, cas_token, stored, remaining, bindings, self._next_version(stored, now_ms)):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")

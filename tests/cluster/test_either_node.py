@@ -265,7 +265,7 @@ def test_user_commands_at_the_standby(pair):
             401,
             (1, "sipherd: user carol@example.com does not exist.\n"),
         )
-        assert run(pair.standby, "db", "add-user", "carol", stdin_text="old").stderr == ""
+        assert run(pair.standby, "user", "add", "carol", stdin_text="old").stderr == ""
         assert register("old") == 200
         assert user("set-password", "carol", stdin_text="new")[0] == 0
         assert (register("old"), register("new")) == (401, 200)
@@ -277,8 +277,8 @@ def test_user_commands_at_the_standby(pair):
         assert user("suspend", "carol", "--end-calls")[0] == 0
         carol.respond(carol.expect(method="BYE"), 200, "OK")
         assert register("new") == 403
-        listing = run(pair.active, "db", "users")
-        assert (listing.stdout, listing.stderr) == ("carol@example.com\n", "carol@example.com is suspended.\n")
+        listing = run(pair.active, "user", "list")
+        assert (listing.stdout, listing.stderr) == ("carol@example.com  suspended\n", "")
         assert (user("resume", "carol")[0], register("new"), user("remove-number", "carol", "+100")[0]) == (0, 200, 0)
         alice.send(alice.build_invite("+100"))
         assert alice.receive_final_response("INVITE").status == 480

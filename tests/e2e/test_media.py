@@ -120,8 +120,8 @@ def server(home_networks: HomeNetworks, relay: Rtpengine, tmp_path: Path) -> Ite
     text += f'\n[media]\nrtpengine = ["{relay.address}"]\n'
     server.config_path.write_text(text)
     shutil.copy(examples / "residential.py", tmp_path)
-    for arguments in (("create",), ("add-user", "alice@example.com"), ("add-user", "bob@example.com")):
-        done = server.run_command("db", *arguments, "-c", str(server.config_path), stdin_text=PASSWORD, timeout=120)
+    for arguments in (("db", "create"), ("user", "add", "alice@example.com"), ("user", "add", "bob@example.com")):
+        done = server.run_command(*arguments, "-c", str(server.config_path), stdin_text=PASSWORD, timeout=120)
         assert done.returncode == 0, done.stderr
     with server:
         yield server

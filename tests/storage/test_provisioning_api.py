@@ -313,6 +313,28 @@ def test_error_counts_a_standby_when_it_names_the_databases(make_node, url, mari
     assert reply.body["detail"].startswith("Stored in database 1, but database 2 rejected it")
 
 
+@only_on("sqlite")
+def test_number_is_neither_shared_nor_moved_unless_the_request_says_so(start):
+    api, _ = start()
+    expect, alice, other = api.request_and_assert_status, "alice@example.com", "carol@example.net"
+    expect(200, "PATCH", "users", {"put": [BOB, BOB | {"id": alice}, BOB | {"id": other}]})
+    for name in ("+4930555100", "+49305552*", "100"):
+        expect(201, "PUT", f"aliases/{name}@example.com", {"user": alice})
+    expect(201, "PUT", "aliases/100@example.net", {"user": other})  # an extension
+    for path, body in (
+        ("aliases/+4930555100@example.net", {"user": other}),
+        ("aliases/+49305552*@example.net", {"user": other}),
+        ("users/+4930555100@example.net", {"password": SECRET}),
+        ("aliases/+4930555100@example.com", {"user": BOB["id"]}),
+    ):
+        assert_problem(api.request("PUT", path, body), 409, "id")
+    assert expect(200, "GET", f"aliases?user={other}")["items"] == [{"id": "100@example.net", "user": other}]
+    expect(200, "PUT", "aliases/+4930555100@example.com", {"user": alice})  # a repeated request
+    expect(200, "PUT", "aliases/+4930555100@example.com", {"user": BOB["id"], "move": True})
+    expect(201, "PUT", "aliases/+4930555100@example.net", {"user": BOB["id"]})  # one user in two domains
+    expect(201, "PUT", "aliases/+49305552*@example.net", {"user": other, "force": True})
+
+
 def test_no_write_gives_a_user_the_address_of_another(start, engine):
     api, _ = start()
     expect, alice, bob = api.request_and_assert_status, "+1@example.com", BOB["id"]
@@ -355,13 +377,14 @@ def test_registration_under_a_did_ends_when_its_owner_loses_it(start):
         for take_away in (
             lambda: api.request("DELETE", ALICE),
             lambda: api.request("DELETE", did),
-            lambda: api.request("PUT", did, {"user": BOB["id"]}),
+            lambda: api.request("PUT", did, {"user": BOB["id"], "move": True}),
+            lambda: api.request("PUT", ALICE, {"password": "another"}),
             lambda: api.request("PUT", ALICE, {"suspended": True}),
-            lambda: run_command(["db", "remove-user", "alice", "-c", config]),
+            lambda: run_command(["user", "remove", "alice", "-c", config]),
             lambda: run_command(["db", "import-aliases", str(file), "--move", "-c", config]),
         ):
             api.request("PUT", ALICE, {"password": SECRET, "suspended": False})
-            api.request("PUT", did, {"user": "alice@example.com"})
+            api.request("PUT", did, {"user": "alice@example.com", "move": True})
             assert register().status == 200
             assert node.is_registered("+100")
             take_away()

@@ -52,14 +52,20 @@ def db(tmp_path, url, capsys) -> Commands:
     return Commands(tmp_path, url, capsys)
 
 
-def test_public_number_of_another_domain_gets_a_warning(db):
+def test_public_number_of_another_tenant_is_rejected(db):
     db.config.write_text(db.config.read_text().replace('"example.com"', '"example.com", "example.net"'))
     users = "+4930555100,example.com,a\n100,example.com,b\n100,example.net,c\n"
     assert db.load(HEADER + users)[1] == db.load(HEADER + users)[1] == ""
-    warning = "line 2: the number exists in another domain too"
-    assert warning in db.load("alias,user\n+4930555100,100@example.net\n", command="import-aliases")[1]
     assert db.load("alias,user\n+4930555101,100@example.net\n", command="import-aliases")[1] == ""
-    assert warning in db.load(f"{HEADER}+4930555101,example.com,d\n")[1]
+    for text, command, error in (
+        ("alias,user\n+4930555100,100@example.net\n", "import-aliases", "line 2: +4930555100 belongs to +4930555100@"),
+        (f"{HEADER}+4930555101,example.com,d\n", "import", "line 2: +4930555101 belongs to 100@example.net"),
+        (f"{HEADER}+49307,example.com,d\n+49307,example.net,e\n", "import", "line 3: +49307 belongs to +49307@"),
+    ):
+        with pytest.raises(SipherdError, match=re.escape(error)):
+            db.load(text, command=command)
+        db.load(text, "--force", command=command)
+        db.load(text, command=command)  # what exists can be imported again
 
 
 @on_sqlite

@@ -33,6 +33,7 @@ from workers.settings.file import load_config
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
+from workers.storage.user_scanner import FINGERPRINT_FILE
 from workers.system.durable_files import create_staging_file, install_durably, sync_to_disk
 from workers.system.rotated_files import MAX_ROTATED_FILES, list_recent_rotated_files
 from workers.system.systemd_units import SystemdUnits
@@ -51,6 +52,7 @@ _DATABASE_CACHES: Final = (
     DIALPLAN_LIST_FILE,
     USER_DIRECTORY_FILE,
     TRUNK_TABLE_FILE,
+    FINGERPRINT_FILE,
     "gateways-*.book",
 )
 _MIRROR_BY_TABLE_ID: Final = {

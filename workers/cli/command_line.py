@@ -18,13 +18,12 @@ from workers.cli import quick_commands
 from workers.cli.cdr_subcommands import CDR_SUBCOMMANDS
 from workers.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
 from workers.cli.setup_subcommands import SETUP_SUBCOMMANDS
-from workers.cli.subcommands import CONFIG_ARGUMENT, SIP_USER_ARGUMENT, Subcommand, add_subcommand, declare_argument
+from workers.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
 from workers.cli.user_subcommands import (
     USER_SUBCOMMANDS,
     first_sql_url,
     load_config_with_sql,
     load_database_config,
-    read_password,
     send_if_running,
 )
 from workers.control.subcommand_audit import AUDITED_SUBCOMMANDS, run_audited
@@ -494,42 +493,14 @@ def db_check(config: Path) -> None:
         raise SystemExit(1)
 
 
-@register_subcommand("db add-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
-def db_add_user(user: str, config: Path) -> None:
-    """Add a user or change a password. The password is prompted for, or read from stdin."""
-    from workers.provisioning import commands
-
-    commands.add_user(load_config_with_sql(config), send_if_running, user, read_password)
-
-
-@register_subcommand("db remove-user", SIP_USER_ARGUMENT, CONFIG_ARGUMENT)
-def db_remove_user(user: str, config: Path) -> None:
-    """Remove a user, including aliases and registrations. Exit status 1 if not found."""
-    from workers.provisioning import commands
-
-    commands.remove_user(load_config_with_sql(config), send_if_running, user)
-
-
-@register_subcommand("db users", CONFIG_ARGUMENT)
-def list_database_users(config: Path) -> None:
-    """List the users, one per line. Suspended ones are marked, or for a pipe named on standard error."""
-    from workers.storage import subscribers
-
-    url = first_sql_url(load_database_config(config))
-    suspended = set(subscribers.list_subscribers(url, only_suspended=True))
-    for user in subscribers.list_subscribers(url):
-        print(user + "  suspended" * (user in suspended and sys.stdout.isatty()))
-    for user in () if sys.stdout.isatty() else sorted(suspended):
-        print(f"{user} is suspended.", file=sys.stderr)
-
-
 @register_subcommand(
     "db import",
     declare_argument("file", help="a CSV file, or - for standard input"),
     declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    declare_argument("--force", action="store_true", help="accept a public number that another tenant has"),
     CONFIG_ARGUMENT,
 )
-def db_import(file: str, encoding: str | None, config: Path) -> None:
+def db_import(file: str, encoding: str | None, force: bool, config: Path) -> None:
     """Add users and change passwords from a CSV file.
 
     The columns are username, domain, and password or ha1. If any row is invalid, nothing changes.
@@ -538,7 +509,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
     from workers.provisioning.user_csv import UserImport
 
     settings = load_config_with_sql(config)
-    commands.import_csv(settings, send_if_running, file, lambda data: UserImport(data, encoding, settings))
+    commands.import_csv(settings, send_if_running, file, lambda data: UserImport(data, encoding, settings, force))
 
 
 @register_subcommand(
@@ -546,9 +517,10 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
     declare_argument("file", help="a CSV file, or - for standard input"),
     declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
     declare_argument("--move", action="store_true", help="allow taking aliases from other users"),
+    declare_argument("--force", action="store_true", help="accept a public number that another tenant has"),
     CONFIG_ARGUMENT,
 )
-def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path) -> None:
+def db_import_aliases(file: str, encoding: str | None, move: bool, force: bool, config: Path) -> None:
     """Add aliases, such as DIDs, from a CSV file.
 
     The columns are alias and user. If any row is invalid, nothing changes.
@@ -557,7 +529,9 @@ def db_import_aliases(file: str, encoding: str | None, move: bool, config: Path)
     from workers.provisioning.alias_csv import AliasImport
 
     settings = load_config_with_sql(config)
-    commands.import_csv(settings, send_if_running, file, lambda data: AliasImport(data, encoding, settings, move))
+    commands.import_csv(
+        settings, send_if_running, file, lambda data: AliasImport(data, encoding, settings, move, force)
+    )
 
 
 @register_subcommand(

@@ -131,7 +131,7 @@ def check_settings(config: Path) -> None:
 
 @register_subcommand("user set-password", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
 def set_password(user: str, as_json: bool, config: Path) -> None:
-    """Change an existing user's password. It is prompted for, or read from stdin."""
+    """Change an existing user's password, and remove the registrations. It is prompted for, or read from stdin."""
     with _opening_account(user, as_json, config) as account:
         account.load().set_password(read_password())
 

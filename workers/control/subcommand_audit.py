@@ -19,8 +19,6 @@ AUDITED_SUBCOMMANDS: Final = frozenset(
         "cdr replay",
         "db create",
         "db upgrade",
-        "db add-user",
-        "db remove-user",
         "db import",
         "db import-aliases",
         "user add",

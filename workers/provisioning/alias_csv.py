@@ -28,8 +28,10 @@ class AliasImport(CsvImport):
 
     record_kind = "aliases"
 
-    def __init__(self, data: bytes, encoding: str | None, config: Config, may_move: bool) -> None:
-        self._may_move = may_move
+    def __init__(
+        self, data: bytes, encoding: str | None, config: Config, may_move: bool, is_forced: bool = False
+    ) -> None:
+        self._flags = {"move": may_move, "force": is_forced}
         self._owner_by_alias: dict[UserAddress, UserAddress] = {}
         sheet = CsvFileReader(data, _COLUMNS, encoding, _SYNONYMS)
         if "user" not in sheet.columns:
@@ -47,14 +49,16 @@ class AliasImport(CsvImport):
         """Add or move the aliases, by the rules of the provisioning API."""
         lines, written = self._line_number_by_address, ChangedRecords()
         entries = [
-            ApiWriteOperation("@".join(alias), Alias.model_construct(user="@".join(owner)), (f"line {lines[alias]}",))
+            ApiWriteOperation(
+                "@".join(alias),
+                Alias.model_construct(None, user="@".join(owner), **self._flags),
+                (f"line {lines[alias]}",),
+            )
             for alias, owner in self._owner_by_alias.items()
         ]
         try:
             with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-                store = AliasStore(connection, self._config, written)
-                store.may_move = self._may_move
-                added = store.put(entries)
+                added = AliasStore(connection, self._config, written).put(entries)
         except ApiProblem as problem:
             field, reason = problem.errors[0]
             raise SipherdError(f"{field.partition('.')[0]}: {reason}") from None

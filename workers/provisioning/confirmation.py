@@ -31,6 +31,7 @@ class CommittedChange(BaseModel):
     changed: list[_Address] = []
     removed: list[_Address] = []
     released: list[_Address] = []
+    revoked: list[_Address] = []
     to_hang_up: list[_Address] = []
     table: str = ""
     record_ids: list[str] = []  # in that table
@@ -43,6 +44,7 @@ class CommittedChange(BaseModel):
             changed=sorted(changes.changed_users_and_aliases),
             removed=sorted(changes.removed_users),
             released=sorted(changes.released_addresses),
+            revoked=sorted(changes.revoked_addresses),
             to_hang_up=sorted(changes.addresses_to_hang_up),
             table=changes.table,
             record_ids=sorted(changes.record_ids) if changes.table else [],
@@ -50,13 +52,13 @@ class CommittedChange(BaseModel):
 
     def to_changes(self) -> ChangedRecords:
         """Return the changes in the form in which a server applies them."""
-        addresses = map(set, (self.changed, self.removed, self.released, self.to_hang_up))
-        changed, removed, released, to_hang_up = addresses
-        return ChangedRecords(changed, removed, released, to_hang_up, self.table, set(self.record_ids))
+        addresses = map(set, (self.changed, self.removed, self.released, self.revoked, self.to_hang_up))
+        changed, removed, released, revoked, to_hang_up = addresses
+        return ChangedRecords(changed, removed, released, revoked, to_hang_up, self.table, set(self.record_ids))
 
     def split(self) -> Iterator[CommittedChange]:
         """Yield portions that are small enough for a peer. Those that release addresses or end calls come last."""
-        for names in (("changed", "removed", "record_ids"), ("released",), ("to_hang_up",)):
+        for names in (("changed", "removed", "record_ids"), ("released", "revoked"), ("to_hang_up",)):
             lists = {name: getattr(self, name) for name in names}
             for start in range(0, max(map(len, lists.values())), _RECORDS_PER_PORTION):
                 fields = {name: items[start : start + _RECORDS_PER_PORTION] for name, items in lists.items()}

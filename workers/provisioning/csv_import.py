@@ -14,7 +14,6 @@ from typing import Final
 from sqlalchemy import Connection, select
 
 from proxy.errors import SipherdError
-from proxy.features.auth.directory_records import is_public_number
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.damaged_cells import check_name, without_null
@@ -23,7 +22,7 @@ from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
 from workers.provisioning.store import ChangedRecords
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.aliases import UserAddress, address_in_row, read_rows_by_name
+from workers.storage.aliases import UserAddress
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
@@ -32,8 +31,6 @@ from workers.storage.subscribers import (
 
 _MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
 _PROGRESS_INTERVAL_S: Final = 0.1
-
-_SHARED_NUMBER_WARNING: Final = "the number exists in another domain too, so calls from carriers reach neither user"
 
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
 
@@ -96,8 +93,6 @@ class CsvImport(ABC):
         self._line_number_by_address: dict[UserAddress, int] = {}
         run_in_db_transaction(config.storage.sql_urls[0], self._read_domainless_users)
         parse_rows(sheet, self._parse_row, self._progress)
-        if config.auth.use_domain:
-            run_in_db_transaction(config.storage.sql_urls[0], self._warn_of_shared_numbers)
 
     def warnings(self) -> list[str]:
         """Return warnings about CSV rows that can be imported but may contain an error, such as an empty domain."""
@@ -133,19 +128,6 @@ class CsvImport(ABC):
         user = schema.subscriber_table.c
         names = connection.scalars(select(user.username).where(user.domain == ""))
         self._users_without_domain = set(names)
-        return []
-
-    def _warn_of_shared_numbers(self, connection: Connection) -> list[str]:
-        """Warn of public numbers that another domain has too. The returned list of messages is empty."""
-        lines = {each: line for each, line in self._line_number_by_address.items() if is_public_number(each[0])}
-        addresses = set(lines)
-        users, aliases = schema.subscriber_table.c.username, schema.dbaliases_table.c.alias_username
-        for column, prefix in ((users, ""), (aliases, "alias_")):
-            for rows in read_rows_by_name(connection, column, (name for name, _ in lines)).values():
-                addresses.update(address_in_row(row, prefix) for row in rows)
-        domain_counts = Counter(name for name, _ in addresses)
-        if shared := [line for (name, _), line in lines.items() if domain_counts[name] > 1]:
-            self._line_numbers_by_warning[_SHARED_NUMBER_WARNING] = shared
         return []
 
     def _parse_row(self, record: CsvRow) -> None:

@@ -89,7 +89,7 @@ class User(RequestBody):
     password: Annotated[str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
     )
-    """The SIP password, at most 256 bytes of UTF-8. If omitted, the credentials are kept."""
+    """The SIP password, at most 256 bytes of UTF-8. Another one ends the registrations. If omitted, it is kept."""
 
     ha1: Annotated[str, Field(pattern="^[0-9A-Fa-f]{32}$")] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}
@@ -118,12 +118,21 @@ class User(RequestBody):
     end_calls: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
     """End the user's current calls, except for emergency calls. Needs `[dialog] enabled`."""
 
+    force: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
+    """Accept a public number that another tenant has. A carrier's calls to it then reach neither user."""
+
 
 class Alias(RequestBody):
     """A second address of a user, such as a DID. One that ends in `*`, such as `+49305552*`, is a number block."""
 
     user: UserId = Field(examples=["alice@example.com"])
     """The user who receives the calls, who must exist."""
+
+    move: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
+    """Take the alias from the user who has it. Otherwise that is a conflict."""
+
+    force: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
+    """Accept a public number that another tenant has. A carrier's calls to it then reach neither user."""
 
 
 class Domain(RequestBody):

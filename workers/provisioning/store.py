@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
 from proxy.features.auth.user_settings import SettingsSchema
-from proxy.sip.uri import escape_user
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import FieldPath
 from workers.settings.sections import Config
-from workers.storage.subscribers import local_domains
 
 RecordJson = dict[str, Any]  # a record as the API returns it
 BodyT = TypeVar("BodyT", bound=RequestBody)
@@ -48,19 +46,10 @@ class ChangedRecords:
     removed_users: set[tuple[str, str]] = field(default_factory=set)
     # addresses whose registrations end, because their owner was deleted or suspended or has lost them
     released_addresses: set[tuple[str, str]] = field(default_factory=set)
+    revoked_addresses: set[tuple[str, str]] = field(default_factory=set)  # their owner has a new password
     addresses_to_hang_up: set[tuple[str, str]] = field(default_factory=set)
     table: str = ""  # a table that the server keeps in memory as a whole
     record_ids: set[str] = field(default_factory=set)  # those that an API request has named
-
-
-def aors_of(addresses: Iterable[tuple[str, str]], config: Config) -> set[str]:
-    """Return the SIP URIs under which users or aliases can register."""
-    any_domain = () if config.auth.use_domain else local_domains(config)
-    return {
-        f"sip:{escape_user(name.encode()).decode()}@{host}"
-        for name, domain in addresses
-        for host in ((domain,) if domain else any_domain)
-    }
 
 
 class ProvisioningRecordStore(ABC, Generic[BodyT]):

@@ -12,9 +12,7 @@ from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection, inspect
 
 from proxy.errors import ExitStatus, SipherdError
-from proxy.features.auth.directory_records import is_public_number
 from proxy.features.auth.trunk_values import is_number_block, parse_fixed_contact, parse_source_address
-from proxy.storage import schema
 from workers.provisioning.commands import CommandSender
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.models import Alias, User, UserId
@@ -31,7 +29,7 @@ from workers.provisioning.user_stores import AliasStore, UserStore
 from workers.runtime.command_report import Report
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
-from workers.storage.aliases import address_in_row, aliases_of, read_rows_by_name
+from workers.storage.aliases import aliases_of
 from workers.storage.directory_rows import settings_text
 from workers.storage.setup import filter_writable_database_urls, open_database, report_database_errors
 from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, find_user, lock_user, read_served_domains
@@ -159,13 +157,11 @@ class UserAccount:
         def write(connection: Connection, changes: ChangedRecords) -> None:
             store = UserStore(connection, self._config, changes)
             exists = (record := store.get(self.id)) is not None
-            if not exists and not is_forced:
-                self._require_unused_number(connection, self.id, is_for_new_user=True)
             before = self._compute_checksum(connection, self.id)
             if password is not None:
-                store.put([ApiWriteOperation(self.id, User(password=password))])
+                store.put([ApiWriteOperation(self.id, User(password=password, force=is_forced))])
             elif record is None:
-                store.put([ApiWriteOperation(self.id, User(addresses=[]))])
+                store.put([ApiWriteOperation(self.id, User(addresses=[], force=is_forced))])
             elif record["algorithms"]:
                 raise SipherdError(f"{self.id} exists, and has a password")
             if exists and before != self._compute_checksum(connection, self.id):
@@ -200,7 +196,7 @@ class UserAccount:
         self._report.say(f"{self.id} can call again, and receives calls{when}.")
 
     def set_password(self, password: str) -> None:
-        """Replace the credentials."""
+        """Replace the credentials. If the password is another one, the user's phones must register again."""
         self._put_user(password=password)
         self._report.say(f"{self.id} has the new password.")
 
@@ -267,9 +263,7 @@ class UserAccount:
 
         def write(connection: Connection, changes: ChangedRecords) -> None:
             store = AliasStore(connection, self._config, changes)
-            store.may_move = False
-            if store.put([ApiWriteOperation(alias, Alias(user=self.id))]) and not is_forced:
-                self._require_unused_number(connection, alias, is_for_new_user=False)
+            store.put([ApiWriteOperation(alias, Alias(user=self.id, force=is_forced))])
 
         self._change(write, alias)
         script = self._config.routing.script
@@ -311,23 +305,6 @@ class UserAccount:
             raise SipherdError(
                 f"domain {domain} is not served: correct it, or {UNSERVED_DOMAIN_REMEDY}, or add --force"
             )
-
-    def _require_unused_number(self, connection: Connection, address: str, is_for_new_user: bool) -> None:
-        """Raise SipherdError if another user has a public number, in any domain. Extensions are each tenant's own."""
-        name = address.rpartition("@")[0]
-        is_public = is_public_number(name) or is_number_block(name)
-        owners = []
-        for row in read_rows_by_name(connection, schema.subscriber_table.c.username, [name]).get(name, ()):
-            owners += ["@".join(address_in_row(row))] if is_public else []
-        if inspect(connection).has_table(AliasStore.table_name):
-            rows = read_rows_by_name(connection, schema.dbaliases_table.c.alias_username, [name]).get(
-                name.casefold(), ()
-            )
-            for row in rows:
-                if is_public or (is_for_new_user and "@".join(address_in_row(row, "alias_")) == address):
-                    owners.append("@".join(address_in_row(row)))
-        if owner := next((each for each in owners if each != self.id), None):
-            raise SipherdError(f"{name} belongs to {owner}: take it away there first, or add --force")
 
     def _compute_checksum(self, connection: Connection, address: str) -> str:
         name, _, domain = address.rpartition("@")

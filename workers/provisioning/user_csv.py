@@ -20,6 +20,7 @@ from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import check_password, check_setting, is_password_placeholder, without_null
 from workers.provisioning.models import User
 from workers.provisioning.problems import problem_from_validation_error
+from workers.provisioning.public_numbers import TAKEN_NUMBER_REMEDY, find_taken_number
 from workers.provisioning.settings_text import format_setting, load_settings_schema, parse_setting
 from workers.provisioning.spreadsheet import CsvFileReader, CsvRow, write_csv
 from workers.provisioning.store import ChangedRecords
@@ -40,6 +41,7 @@ from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_
 _USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN, *USER_FLAGS, *TRUNK_COLUMNS)
 _SETTING_PREFIX: Final = "settings."
 _MAX_HEADER_BYTES: Final = 65_536  # with the lines above it
+_MAX_USERS_REVOKED_AT_ONCE: Final = 50  # each node finds the others by itself within seconds
 _NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
 _FLAG_BY_CELL: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
@@ -54,7 +56,8 @@ class UserImport(CsvImport):
 
     record_kind = "users"
 
-    def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
+    def __init__(self, data: bytes, encoding: str | None, config: Config, is_forced: bool = False) -> None:
+        self._is_forced = is_forced
         self._users: dict[UserAddress, SubscriberUpdate] = {}
         self._flags: dict[tuple[UserAddress, str], bool] = {}
         self._settings: dict[UserAddress, SettingValues] = {}
@@ -73,7 +76,7 @@ class UserImport(CsvImport):
 
     def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[SubscriberWriteResult]:
         """Add the users or change their credentials, and set their flags and settings."""
-        auth, released = self._config.auth, set[UserAddress]()
+        auth, released, revoked = self._config.auth, set[UserAddress](), set[UserAddress]()
         users = list(self._users.values())
         outcomes: list[SubscriberWriteResult] = []
         with_new_values: set[UserAddress] = set()
@@ -82,9 +85,12 @@ class UserImport(CsvImport):
             self._progress.show("Writing users", done, total)
 
         def transaction(connection: Connection) -> list[str]:
+            for user in subscribers.list_revoked_users(connection, users, auth)[:_MAX_USERS_REVOKED_AT_ONCE]:
+                revoked.update([user], aliases_of(connection, user))
             outcomes.extend(
                 subscribers.write_users(connection, users, auth.calculate_ha1, show_progress, auth.use_domain)
             )
+            self._reject_taken_numbers(connection, outcomes)
             for (user, flag), is_set in self._flags.items():
                 if not subscribers.set_user_flag(connection, user, flag, is_set) and is_set:
                     raise SipherdError(subscribers.describe_missing_column(flag))
@@ -109,7 +115,13 @@ class UserImport(CsvImport):
         written = [key for key, outcome in results if outcome != SubscriberWriteResult.UNCHANGED]
         changes.changed_users_and_aliases.update(written, (user for user, _ in self._flags))
         changes.released_addresses |= released
+        changes.revoked_addresses |= revoked
         return Counter(outcomes)
+
+    def _reject_taken_numbers(self, connection: Connection, outcomes: list[SubscriberWriteResult]) -> None:
+        added = [user for user, each in zip(self._users, outcomes, strict=True) if each == SubscriberWriteResult.ADDED]
+        if not self._is_forced and (taken := find_taken_number(connection, added)):
+            raise SipherdError(f"line {self._line_number_by_address[taken[0]]}: {taken[1]}: {TAKEN_NUMBER_REMEDY}")
 
     def _write_settings(self, connection: Connection) -> list[UserAddress]:
         """Store the settings, and return the users for whom they have changed."""

@@ -4,11 +4,11 @@ searching and sorting are done in SQL instead of in memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from sqlalchemy import ColumnElement, RowMapping, Select, and_, delete, insert, or_, select, update
+from sqlalchemy import ColumnElement, Connection, RowMapping, Select, and_, delete, insert, or_, select, update
 
 from proxy.errors import SipherdError
 from proxy.features.auth.user_queries import USER_FLAGS
@@ -17,6 +17,7 @@ from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
+from workers.provisioning.public_numbers import TAKEN_NUMBER_REMEDY, find_taken_number
 from workers.provisioning.settings_text import NO_SETTINGS_TEXT
 from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
 from workers.settings.sections import Config
@@ -90,6 +91,13 @@ def _read_page(
     return RecordPage([render(row) for row in rows[:limit]], cursor)
 
 
+def _reject_taken_numbers(connection: Connection, entries: Iterable[ApiWriteOperation[Any]]) -> None:
+    """Raise a 409 if one of the records that were just added has another tenant's public number."""
+    checked = {_split_user_id(entry.id): entry for entry in entries if not entry.body.force}
+    if taken := find_taken_number(connection, checked):
+        raise make_http_409_error((*checked[taken[0]].location_in_batch, "id"), f"{taken[1]}: {TAKEN_NUMBER_REMEDY}")
+
+
 class UserStore(ProvisioningRecordStore[User]):
     """Reads and writes users in the database table `subscriber`."""
 
@@ -109,11 +117,17 @@ class UserStore(ProvisioningRecordStore[User]):
     def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
         """Create the given users, or change existing ones. Return how many were created."""
         users, auth = [self._build_user_write(entry) for entry in entries], self.config.auth
+        for user in subscribers.list_revoked_users(self.connection, users, auth):
+            self.changed_records.revoked_addresses.update([user], aliases_of(self.connection, user))
         try:
             outcomes = subscribers.write_users(self.connection, users, auth.calculate_ha1, use_domain=auth.use_domain)
         except InvalidSubscriberError as error:
             problem = make_invalid_value_error if error.field == "password" else make_http_409_error
             raise problem((*entries[error.position_in_batch].location_in_batch, error.field), str(error)) from None
+        results = zip(entries, outcomes, strict=True)
+        _reject_taken_numbers(
+            self.connection, (each for each, result in results if result == SubscriberWriteResult.ADDED)
+        )
         self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
         for entry in entries:
             self._apply_flags(entry)
@@ -220,7 +234,6 @@ class AliasStore(ProvisioningRecordStore[Alias]):
     """Reads and writes aliases in the database table `dbaliases`."""
 
     table_name = "dbaliases"
-    may_move = True  # whether `put` may give an existing alias to another user
     normalize_record_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
@@ -260,7 +273,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         owners = [self._parse_owner(entry.body.user, entry.location_in_batch) for entry in entries]
         users = read_rows_by_name(self.connection, _subscriber_table_columns.username, dict(aliases + owners))
         stored = read_rows_by_name(self.connection, _dbaliases_table_columns.alias_username, dict(aliases))
-        new_rows = []
+        new_rows, written = [], []
         for entry, alias, owner in zip(entries, aliases, owners, strict=True):
             if owner not in map(address_in_row, users.get(owner[0].casefold(), ())):
                 raise make_http_409_error((*entry.location_in_batch, "user"), f"user {'@'.join(owner)} does not exist")
@@ -269,8 +282,9 @@ class AliasStore(ProvisioningRecordStore[Alias]):
             rows = [row for row in similar if address_in_row(row, "alias_") == alias]
             if rows and all(address_in_row(row) == owner for row in rows):
                 continue
-            if reason := self._find_conflict(alias, owner, users.get(alias[0].casefold(), []), bool(similar)):
+            if reason := self._find_conflict(entry, owner, users.get(alias[0].casefold(), []), bool(similar)):
                 raise make_http_409_error((*entry.location_in_batch, "id"), reason)
+            written.append(entry)
             values = {"username": owner[0], "domain": owner[1]}
             if rows:
                 is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])
@@ -280,10 +294,14 @@ class AliasStore(ProvisioningRecordStore[Alias]):
                 new_rows.append(values | {"alias_username": alias[0], "alias_domain": alias[1]})
         if new_rows:
             self.connection.execute(insert(schema.dbaliases_table), new_rows)
+        _reject_taken_numbers(self.connection, written)
         return len(new_rows)
 
-    def _find_conflict(self, alias: UserAddress, owner: UserAddress, users: list[RowMapping], may_exist: bool) -> str:
+    def _find_conflict(
+        self, entry: ApiWriteOperation[Alias], owner: UserAddress, users: list[RowMapping], may_exist: bool
+    ) -> str:
         """Return why `owner` cannot be given an alias, or "". `users` are those with a name like the alias's."""
+        alias = _split_user_id(entry.id)
         for user in map(address_in_row, users):
             if user != owner and is_same_address(user, alias, self.config.auth.use_domain):
                 return f"{'@'.join(user)} is a user"
@@ -291,7 +309,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
             record = self._render(row)
             if row["alias_username"] != alias[0]:
                 return f"the database cannot distinguish it from {record['id']}"
-            if not self.may_move:
+            if not entry.body.move:
                 return f"{record['id']} belongs to {record['user']}"
         return "" if alias[1] else "an alias needs a domain"
 

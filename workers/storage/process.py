@@ -66,6 +66,7 @@ from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import PolicyTableChecker, RequiredSqlTableChecker
+from workers.storage.user_watch import UserWatch
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.priority import use_batch_scheduling
 
@@ -203,6 +204,7 @@ class StorageProcess:
         )
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
         self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
+        self.user_watch = UserWatch(self.process_context, invalidator, self.query_handler.subscriber_reads)
         self.settings_writer = SettingsWriter(
             self.query_handler, self.directory_loader, self.provisioning_replicator, self.wake_fd
         )
@@ -262,6 +264,7 @@ class StorageProcess:
             poll.register(fd, select.POLLIN)
         exit_fds = {process_context.stop_fd, process_context.supervisor_liveness_fd}
         process_context.heartbeat()
+        self.user_watch.start()
         while True:
             is_busy = self.tick(time.monotonic())
             process_context.heartbeat()
@@ -350,6 +353,7 @@ class StorageProcess:
             or self.user_cache_verifier.tick(int(time.time()), self.subscriber_preloader.renewed_at)
             or self.database_set.continue_rescan_of_recovered_databases()
         )
+        has_more = self.user_watch.tick() or has_more
         has_more = self.directory_loader.tick(now) or has_more
         self.settings_writer.tick(now)
         has_more = self._continue_loads() or has_more

@@ -150,7 +150,7 @@ class ReplicatedSqlTable:
         pages: dict[int, ScannedRowRange],
         result: TableScanResult,
     ) -> None:
-        for page_number, content_hash, read_rows in self._iter_pages(connection):
+        for page_number, content_hash, read_rows in self.iter_pages(connection):
             page = previous_pages.get(page_number)
             if page is None or page.content_hash != content_hash:
                 page = self._checksum_row_range(content_hash, read_rows(), result.keys_by_record_id)
@@ -162,7 +162,8 @@ class ReplicatedSqlTable:
         for page in pages.values():  # without a unique key, a changed record may have rows in unchanged pages
             result.add_checksums(page)
 
-    def _iter_pages(self, connection: Connection) -> Iterator[PageToScan]:
+    def iter_pages(self, connection: Connection) -> Iterator[PageToScan]:
+        """Yield the table in ranges of rows. A range's hash is comparable only within one process."""
         if connection.dialect.name == "sqlite" and self._has_integer_key:
             yield from self._iter_sqlite_pages(connection)
             return
@@ -192,7 +193,7 @@ class ReplicatedSqlTable:
     def _checksum_row_range(
         self, content_hash: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
     ) -> ScannedRowRange:
-        values = [self._split_primary_key_and_values(row).values for row in rows]
+        values = [self.parse_row(row).values for row in rows]
         names = [self.record_key_of_row(value) for value in values]
         record_ids = [record_id_for_key(self.name, key) for key in names]
         keys.update(zip(record_ids, names, strict=True))
@@ -201,7 +202,7 @@ class ReplicatedSqlTable:
 
     def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
         """Iterate over all rows of the table."""
-        return map(self._split_primary_key_and_values, self._iter_raw_rows(connection))
+        return map(self.parse_row, self._iter_raw_rows(connection))
 
     def _page_number_of_row(self, row: Sequence[Any]) -> int:
         return row[0] // ROWS_PER_PAGE if isinstance(row[0], int) else 0
@@ -222,7 +223,8 @@ class ReplicatedSqlTable:
                 return
             rows = connection.execute(next_page_query, {"after": _decode_if_bytes(rows[-1][0])}).all()
 
-    def _split_primary_key_and_values(self, row: Sequence[Any]) -> ProvisionedRow:
+    def parse_row(self, row: Sequence[Any]) -> ProvisionedRow:
+        """Convert a row of `iter_pages`."""
         width = len(self.primary_key)
         values = tuple(map(_decode_if_bytes, row))
         return ProvisionedRow(values[:width], values[width:])
@@ -236,7 +238,7 @@ class ReplicatedSqlTable:
         values = sorted({int(key[0]) if is_number else key[0] for key in keys})
         query = self._all_rows_query.where(key_column.in_(values)).order_by(self._table.c[self.primary_key[0]])
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
-        for row in map(self._split_primary_key_and_values, connection.execute(query)):
+        for row in map(self.parse_row, connection.execute(query)):
             if (record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))) in record_ids:
                 rows_by_record_id[record_id].append(row)
         return rows_by_record_id

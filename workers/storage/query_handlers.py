@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache, partial
 from typing import Any, Final
@@ -43,9 +43,13 @@ from workers.storage.kamailio_rows import (
     convert_dialplan,
     convert_subscriber,
 )
+from workers.system.clocks import wall_ms
 
 _ROWS_PER_RESULT_MESSAGE: Final = 200
 FIELD_COUNT_OF_USER_QUERY: Final = 2  # username and domain
+_MAX_REMEMBERED_READS: Final = 20_000
+
+SubscriberRead = tuple[int, list[FieldValues]]  # the Unix time in milliseconds, and a user's rows
 
 _subscriber_table_columns, _uri_table_columns, _alias_table_columns = (
     schema.subscriber_table.c,
@@ -221,6 +225,7 @@ class StorageQueryHandler:
         self.result_sender = RetryingInboxSender(process_context)
         self.logged_errors: dict[int, str] = {}  # last logged error, by query type
         self.schema_errors: set[int] = set()  # query types that have hit a missing table or column
+        self.subscriber_reads: deque[SubscriberRead] = deque(maxlen=_MAX_REMEMBERED_READS)
 
     def handle_query(self, storage_query: StorageQuery) -> None:
         """Run one of sipherd's predefined SQL queries, such as a subscriber lookup, and send the
@@ -291,6 +296,8 @@ class StorageQueryHandler:
 
     def send_result(self, query: StorageQuery, status: int, rows: list[FieldValues]) -> None:
         """Send a query result to the worker, split into parts if it is long."""
+        if rows and query.kind == QueryKind.SUBSCRIBER:
+            self.subscriber_reads.append((wall_ms(), rows))
         for part in encode_result_messages(query.query_id, status, rows):
             self.result_sender.send(query.sender_worker, InternalMessage.STORAGE_RESULT, part)
 

@@ -31,6 +31,7 @@ from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
+from workers.settings.phones import AuthSettings
 from workers.settings.sections import Config
 from workers.storage.aliases import (
     UserAddress,
@@ -40,6 +41,7 @@ from workers.storage.aliases import (
     is_same_address,
     read_rows_by_name,
 )
+from workers.storage.password_fingerprints import compute_fingerprint, is_password_revoked
 from workers.storage.query_handlers import (
     ALL_SUBSCRIBERS_QUERY,
     build_domains_query,
@@ -178,6 +180,20 @@ def find_user(connection: Connection, name: str, domain: str) -> RowMapping | No
     """Return a user's row, or None. The name is case-sensitive even if the database is not."""
     rows = connection.execute(ALL_SUBSCRIBERS_QUERY.where(_user_condition(name, domain))).mappings()
     return next((row for row in rows.all() if column_text(row["username"]) == name), None)
+
+
+def list_revoked_users(
+    connection: Connection, users: Sequence[SubscriberUpdate], auth: AuthSettings
+) -> list[UserAddress]:
+    """Return those existing users whose password these updates would replace with another."""
+    updates, revoked = {(user.name, user.domain): user for user in users if user.credentials}, []
+    for names in split_into_write_chunks(sorted({name for name, _ in updates}), ROWS_PER_STATEMENT):
+        for row in connection.execute(ALL_SUBSCRIBERS_QUERY.where(_subscriber_columns.username.in_(names))).mappings():
+            if user := updates.get(address := address_in_row(row)):
+                new = compute_fingerprint({"username": user.name, "domain": user.domain, **user.credentials}, auth)
+                if is_password_revoked(compute_fingerprint(row, auth), new):
+                    revoked.append(address)
+    return revoked
 
 
 def lock_user(connection: Connection, name: str, domain: str) -> None:

@@ -177,10 +177,10 @@ class Office:
         config = config.replace("/var/lib/rtpengine", str(self.directory)).replace("127.0.0.1:2223", self.relay.address)
         self.server.host = SERVER
         self.server.config_path.write_text(config + "[workers]\nudp = 2\ndrain_seconds = 0\n")
-        self._run_db_command("create")
+        self._run_command("db", "create")
 
-    def _run_db_command(self, *arguments: str) -> None:
-        result = self.server.run_command("db", *arguments, "-c", str(self.server.config_path), stdin_text=PASSWORD)
+    def _run_command(self, *arguments: str) -> None:
+        result = self.server.run_command(*arguments, "-c", str(self.server.config_path), stdin_text=PASSWORD)
         assert result.returncode == 0, result.stderr
 
     def block_port(self, port: int) -> None:
@@ -197,7 +197,7 @@ class Office:
         if user not in self._uris:
             self._uris[user] = f"sip:{self.new_number(user)}@{DOMAIN}"
             if user not in _GATEWAY_HOSTS:
-                self._run_db_command("add-user", self._uris[user].removeprefix("sip:"))
+                self._run_command("user", "add", self._uris[user].removeprefix("sip:"))
         if (kind, user) not in self.clients:
             tone_hz = MUSIC_HZ + 100 * (len(self.clients) + 1)
             start = self._open_web_client if kind in _BROWSER_KINDS else self._start_softphone

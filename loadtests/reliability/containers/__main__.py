@@ -98,7 +98,7 @@ def run_kubernetes(lab: Lab, workstation: Workstation, rate: float) -> LoadTestJ
     machines = start_kubernetes(lab)
     workstation.follow("Install")
     lab.run("kubectl exec -i sipherd-0 -- sipherd db import -", USERS_CSV)
-    retry(lab.run, f"kubectl exec sipherd-1 -- sipherd db users | grep {USERS_CSV.split()[-1].partition(',')[0]}")
+    retry(lab.run, f"kubectl exec sipherd-1 -- sipherd user list | grep {USERS_CSV.split()[-1].partition(',')[0]}")
     _wait_until_failover_is_ready(lab)
     calls = CallsDuringWork(rate, has_audio=True)
 

@@ -11,10 +11,11 @@ from proxy.shm.node_health import read_health_indicator
 from workers.control.api.hang_up import UserCallTerminator
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
-from workers.provisioning.store import ChangedRecords, aors_of
+from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.revoked_bindings import BindingRevoker, aors_of
 from workers.runtime.user_cache import (
     CacheInvalidationRequest,
     apply_credential_invalidation,
@@ -50,6 +51,8 @@ class ProvisioningChangeApplier(CommandGroup):
                 self._invalidate_cached_users(changes)
             for aor in aors_of(changes.released_addresses, self._process_context.config):
                 self._remove_bindings(aor)
+            if changes.revoked_addresses:
+                BindingRevoker(self._process_context).revoke(changes.revoked_addresses, lambda _: True)
 
     def end_calls(self, changes: ChangedRecords) -> None:
         """End the calls that a change asks for. Raise ProvisioningChangeNotAppliedError if that fails."""

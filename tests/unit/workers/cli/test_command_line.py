@@ -84,7 +84,7 @@ class Shell:
 
     def send_command(self, directory: Path, method: str, params: dict[str, str]) -> Any:
         if params:
-            self.commands.append(f"-> {method} {' '.join(params.values())}")
+            self.commands.append(f"-> {method} {' '.join(str(each) for each in params.values() if each)}")
             assert directory == self.directory / "var"
         return send_command(directory, method, params)
 
@@ -149,7 +149,7 @@ def test_version_option_prints_version_and_directory(capsys, monkeypatch):
         ("check", "more"),
         ("health", "--watch=3"),
         ("health", "--conf", "s.toml"),
-        ("db", "add-user"),
+        ("user", "add"),
         ("ctl",),
         ("ctl", "-c"),
     ],
@@ -351,11 +351,11 @@ def test_database_numbering_is_consistent_when_redis_is_listed_first(tmp_path, c
 $ sipherd db create -c a.toml
 $ sqlite3 a.db INSERT INTO dialplan (dpid, match_op, match_exp) VALUES (7, 1, '(0')
 b.toml: storage.urls = ["redis://127.0.0.1", "sqlite:///a.db"]
-$ sipherd db users -c b.toml
+$ sipherd user list -c b.toml
 $ sipherd db check -c b.toml"""
     actual = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text))
     assert "0: nothing to do.\n  database 1: nothing to do.\n  database 1: dialplan 1 is" in actual
-    assert "db users -c b.toml\n$" in actual
+    assert "user list -c b.toml\n$" in actual
 
 
 def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
@@ -389,7 +389,7 @@ def test_aborted_password_prompt_prints_no_traceback(key, status, expected, tmp_
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", press)
-    assert run_cli(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (status, "", expected)
+    assert run_cli(capsys, monkeypatch, "user", "add", "a", "--force", "-c", str(file)) == (status, "", expected)
 
 
 @pytest.mark.parametrize(
