@@ -29,6 +29,7 @@ bind = "tcp://{node_ip}:6300"
 peers = {{ {peer} = "tcp://{peer_ip}:6300" }}
 tags = {{ vip = {{ address = "{virtual_ip}" }} }}
 insecure = true
+provisioned = false
 seed = true
 seed_fallback_interval = 1
 """

@@ -9,12 +9,14 @@ from pydantic_core import CoreSchema, core_schema
 
 from proxy.limits import bounds
 from proxy.storage.modes import DIALOG_MODE_REALTIME, NO_DB
+from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from workers.settings.cluster import ClusterMembershipSettings, ClusterSettings
 from workers.settings.control import ControlSettings
 from workers.settings.gateways import GatewayName, GatewaySetSettings
 from workers.settings.limits import FloodSettings, OverloadSettings, RatelimitSettings, TransactionLimitSettings
 from workers.settings.media import MediaSettings
 from workers.settings.node import ListenSettings, LogSettings, MetricSettings, NodeSettings, WorkerSettings
+from workers.settings.own_database import can_replicate_by_default, leaves_replication_open
 from workers.settings.phones import AuthSettings, LocationSettings, NatSettings, RegistrarSettings
 from workers.settings.push import PushSettings
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
@@ -94,6 +96,12 @@ class Config(SettingsSection):
     @model_validator(mode="after")
     def _remove_own_cluster_entries(self) -> Self:
         vars(self)["cluster"] = self.cluster.for_node(self.node.id)  # the model is frozen
+        return self
+
+    @model_validator(mode="after")
+    def _replicate_own_database(self) -> Self:
+        if leaves_replication_open(self) and can_replicate_by_default(self):
+            vars(self)["cluster"] = self.cluster.model_copy(update={"provisioned": DEFAULT_REPLICATED_TABLES})
         return self
 
     @model_validator(mode="after")

@@ -65,7 +65,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("shared_key = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
-    insecure = [("key_file = .*\nshared_key = .*", "insecure = true"), ("provisioned = .*", "")]
+    insecure = [("key_file = .*\nshared_key = .*", "insecure = true"), ("provisioned = .*", "provisioned = false")]
     # version 1.0.0 must be able to read the result
     nodes = f'bind = "tcp://{NODE_IPS[node]}:5555"\npeers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'
     return replace_patterns(
