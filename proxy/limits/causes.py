@@ -43,7 +43,7 @@ WRONG_PASSWORD: Final = _declare(
 UNKNOWN_USER: Final = _declare(
     b"unknown_user",
     "unknown user",
-    "Compare the phone's authentication name and domain with `sipherd db users`, or add the user.",
+    "Compare the phone's authentication name and domain with `sipherd user list`, or add the user.",
 )
 MISSING_HASH: Final = _declare(
     b"missing_hash",
