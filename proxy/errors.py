@@ -113,6 +113,13 @@ class PolicyAborted(BaseException):
     """
 
 
+class PolicyRestarted(BaseException):
+    """The exception that stops a running policy, so that the coroutine function in `args[0]` runs in its place.
+
+    It does not derive from Exception, so that `except Exception` in a policy cannot swallow it.
+    """
+
+
 class RequestRejected(BadMessage):
     """A well-formed SIP request that the server's rules reject. `headers` holds extra header lines for the response."""
 

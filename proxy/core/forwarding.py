@@ -113,7 +113,7 @@ class ForwardingState:
         # gateway targets tried, with their names
         self.gateways_tried: list[tuple[Target, bytes]] | None = None
         self.is_media_relay_available = True  # False if no media relay accepted the call
-        self.authenticated_caller = b""  # the authenticated sender as user@domain, unless it is a REGISTER
+        self.authenticated_caller = b""  # the authenticated sender as user@domain
         self.command: Any = None  # what the request makes a phone do, if its branches need a check (branch_check.py)
         # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.extra_route_params = b""

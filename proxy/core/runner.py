@@ -16,7 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.fork import ForkResultHandler
 from proxy.core.policy_errors import policy_error_location, should_log_nth_error
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitError
-from proxy.errors import BadMessage, PolicyAborted, RequestRejected
+from proxy.errors import BadMessage, PolicyAborted, PolicyRestarted, RequestRejected
 from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_REQUEST
 from proxy.limits.counters import POLICY_ERRORS
 
@@ -113,6 +113,9 @@ class PolicyRunner(ForkResultHandler):
         except PolicyAborted:
             self.coroutine = None
             self.on_request_moved_to_other_worker()
+        except PolicyRestarted as restart:
+            self.coroutine = restart.args[0](self)
+            self._advance_policy()
         except BaseException as error:  # noqa: BLE001 - a policy may raise anything, or sys.exit()
             self.coroutine = None
             self.on_policy_error(error)

@@ -16,6 +16,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.emergency import EmergencyMatcher
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
 from proxy.features.caller_id.claims import InDialogScreening
@@ -84,7 +85,9 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     worker.policy_reply_handler = script.on_reply
     worker.features[BranchHook] = None if script.on_branch is None else BranchHook(script.on_branch)
     worker.features[TopologyHiding].policy_uses_topology_hiding = script.uses_topology_hiding
-    worker.features[DialogReferenceTranslator] = DialogReferenceTranslator() if script.uses_topology_hiding else None
+    worker.features[DefaultChecks] = DefaultChecks() if script.has_default_checks else None
+    may_hide = script.uses_topology_hiding or script.has_default_checks  # which hide a withheld caller's topology
+    worker.features[DialogReferenceTranslator] = DialogReferenceTranslator() if may_hide else None
     if (calls := worker.features.get(CallTracker)) is not None:
         calls.forks.stores_sdp = script.uses_transfers
     if script.records_calls and Recordings in worker.features:
@@ -95,7 +98,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     schema = script.settings_schema
     worker.features[SettingsReader] = None if schema is None else SettingsReader(worker, schema)
     trusted = worker.features[GatewayAndTrustedAddresses]
-    worker.features[InDialogScreening] = InDialogScreening(trusted) if script.screens_caller_id else None
+    is_screened = script.screens_caller_id or script.has_default_checks
+    worker.features[InDialogScreening] = InDialogScreening(trusted) if is_screened else None
     core.policy = script.on_request
     core.policy_rewrites_caller_id = script.may_rewrite_from_header
     core.set_pass_unmatched_acks_to_policy(script.handles_acks)

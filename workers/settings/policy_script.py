@@ -89,6 +89,11 @@ class RoutingScript:
         return self.handlers is not None and self.handlers.handles_acks
 
     @property
+    def has_default_checks(self) -> bool:
+        """True if the server checks senders and caller IDs. It does not for `on_every_request` or the first API."""
+        return self.handlers is not None and self.handlers.has_default_checks
+
+    @property
     def on_start(self) -> Sequence[TaskHandler]:
         """The script's `on_start` handlers."""
         return () if self.handlers is None else self.handlers.on_start

@@ -64,7 +64,6 @@ class ScriptAnalysis:
         self._decorator_by_file_and_line = {
             _definition_location(item.function): item.decorator_name for item in registrations
         }
-        self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
         for file, names in script.local_modules.items():
             if file.exists():  # a package needs no __init__.py
@@ -139,8 +138,6 @@ class ScriptAnalysis:
             self._functions[str(source.path), first_line] = node
             is_handler = source is self.sources[0] and node in source.tree.body
             decorator = self._decorator_by_file_and_line.get((str(source.path), first_line), "")
-            if decorator == "on_request":
-                self.request_handlers.append(node)
             if self.are_handlers_found_by_name:
                 self.parameter_types[node] = _parameter_types_by_handler_name(node, is_handler)
             else:

@@ -4,9 +4,7 @@ A request is in-dialog as soon as its To header has a tag, which any sender can 
 follows the policy's control flow for such a request from an unauthenticated, unknown source. Where
 a condition cannot be evaluated, both branches are followed.
 
-Handlers registered by decorator never get a forged in-dialog request. For them, the check simulates
-an initial request from the same source instead, with a From header and a Request-URI outside the
-server's domains.
+Only the first policy API needs it, because the server rejects such a request before any decorated handler runs.
 """
 
 from __future__ import annotations
@@ -34,15 +32,6 @@ _SIMULATED_REQUEST_ATTRIBUTES: Final[dict[str, object]] = {
     "authorize": None,
     "check_source_address": None,
 }
-_FOREIGN_DOMAIN_REQUEST: Final = _SIMULATED_REQUEST_ATTRIBUTES | {
-    "in_dialog": False,
-    "is_from_us": False,
-    "is_same_domain": False,
-    "must_authenticate": False,
-    "transferred_by": None,
-    "certificate_names": (),
-    "source_group": None,
-}
 _FUNCTION_BY_COMPARISON_OPERATOR: Final[dict[type, Callable[[Any, Any], object]]] = {
     ast.Eq: operator.eq,
     ast.NotEq: operator.ne,
@@ -59,27 +48,13 @@ _ValuesByVariableName = dict[str, object]
 
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
-    tracer = _RelayPathTracer(analysis)
     if not analysis.are_handlers_found_by_name:
-        for handler in () if _changes_destination_host(analysis) else analysis.request_handlers:
-            tracer.trace_return_values(handler)
-        return list(tracer.open_relays)
+        return []
+    tracer = _RelayPathTracer(analysis)
     for node in analysis.sources[0].tree.body:
         if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
             tracer.trace_return_values(node)
     return list(tracer.open_relays)
-
-
-def _changes_destination_host(analysis: ScriptAnalysis) -> bool:
-    """Return True if the policy replaces the Request-URI or its host anywhere."""
-    for node in (node for source in analysis.sources for node in ast.walk(source.tree)):
-        match node:
-            case ast.Attribute(attr="uri" | "next_hop", ctx=ast.Store()):
-                return True
-            case ast.Call(func=ast.Attribute(attr="change_uri"), keywords=keywords):
-                if any(keyword.arg == "host" for keyword in keywords):
-                    return True
-    return False
 
 
 class _RelayPathTracer:
@@ -89,9 +64,6 @@ class _RelayPathTracer:
 
     def __init__(self, analysis: ScriptAnalysis) -> None:
         self._policy_analysis = analysis
-        self._forged_request_attributes = (
-            _SIMULATED_REQUEST_ATTRIBUTES if analysis.are_handlers_found_by_name else _FOREIGN_DOMAIN_REQUEST
-        )
         self._return_values_by_function: dict[FunctionNode, list[object]] = {}
         self._return_value_stack: list[list[object]] = []  # return values of the functions being traced
         self.open_relays: dict[ast.Call, None] = {}
@@ -188,7 +160,7 @@ class _RelayPathTracer:
                 return _evaluate_comparison(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
                 if self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES:
-                    return self._forged_request_attributes.get(name, _UNKNOWN_VALUE)
+                    return _SIMULATED_REQUEST_ATTRIBUTES.get(name, _UNKNOWN_VALUE)
                 if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
                     return _UNTRUSTED_SOURCE_SENTINEL
             case ast.Call():

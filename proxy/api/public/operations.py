@@ -133,8 +133,7 @@ def _try_authenticate_fast(
     user = authenticate_fast(request, auth, is_register)
     if user is None:
         return NotImplemented
-    if not is_register:
-        record_billing_account(request, user)
+    record_billing_account(request, user)
     return user
 
 

@@ -17,7 +17,9 @@ from proxy.api.public.values cimport (
 from proxy.core.default_target cimport find_default_target
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.relay_future cimport RelayFuture
+from proxy.features.access.sender_check cimport may_relay, may_save
 from proxy.features.auth.address_groups cimport AddressGroups
+from proxy.features.caller_id.presentation cimport protect_caller_id
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.features.dialog_tracking.profiles cimport add_to_profile, remove_from_profile, track_call
 from proxy.features.gateways.failover cimport relay_to as relay_to_gateways

@@ -45,6 +45,7 @@ from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
+from proxy.features.access.sender_check import may_relay, may_save
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
@@ -52,6 +53,7 @@ from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, retrieve_parked_call, transfer_caller_when_callee_hangs_up
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.blf.subscribe import handle_blf_subscribe
+from proxy.features.caller_id.presentation import protect_caller_id
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
 from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES, find_routes
@@ -350,12 +352,14 @@ class Request(RequestEditor):
         """
         self._request.reply(status, reason, format_header_lines(headers), body)
 
-    def save(self, *, respond: bool = True) -> bool:
+    def save(self, *, respond: bool = True, authenticate: bool = True) -> bool:
         """Store the bindings of a REGISTER and send the response (RFC 3261 §10.3).
 
         Args:
             respond: If False, the handler must respond or relay the REGISTER itself. Nothing then
                 waits until a database has the bindings.
+            authenticate: With `[auth]`, authenticate the sender unless `authorize` has done so. The handler is then
+                stopped, and runs again once the credentials are verified. False lets any sender register as any user.
 
         Returns:
             False if the REGISTER was rejected. True also if the response waits for a database.
@@ -364,10 +368,9 @@ class Request(RequestEditor):
             RuntimeError: `respond` is False in the storage mode "sql-only".
 
         Example:
-            if await request.authorize():
-                request.save()
+            request.save()
         """
-        if _is_ack(self._request):
+        if _is_ack(self._request) or (authenticate and not may_save(self._request)):
             return False
         if not respond:
             return save_without_response(self._request)
@@ -392,6 +395,7 @@ class Request(RequestEditor):
         continue_on_6xx: bool = False,
         next_hop: str | Uri | None = None,
         socket: str | None = None,
+        authenticate: bool = True,
     ) -> RelayResult:
         """Forward the request statefully (RFC 3261 §16). Await the result to act on a failure.
 
@@ -407,10 +411,14 @@ class Request(RequestEditor):
             continue_on_6xx: Let the other branches continue after a 6xx response.
             next_hop: The SIP URI of a server to which all branches are sent.
             socket: The listener to send from, as "host:port".
+            authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
+                address. A caller from another domain needs no credentials for registered phones, or for a fixed URI
+                without a number, such as "sip:voicemail@192.0.2.20". False relays for any sender.
 
         Returns:
             The result. With an empty list of targets it is 480 at once, which the caller gets
-            unless the handler does something else.
+            unless the handler does something else. It is 403 if the sender would have to authenticate after an
+            earlier relay.
 
         Raises:
             ValueError: A URI is invalid, or the socket is not a listener.
@@ -422,6 +430,8 @@ class Request(RequestEditor):
         """
         request = self._request
         core_targets = None if targets is None else _unwrap_targets(targets)
+        if authenticate and not may_relay(request, core_targets):
+            return _make_denied_result(request)
         if next_hop is not None or socket is not None:
             core_targets = _set_next_hop_and_socket(request, core_targets, next_hop, socket)
         elif core_targets is None and not request.in_dialog and BranchHook in request.worker.features:
@@ -429,6 +439,7 @@ class Request(RequestEditor):
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return to_public_relay_result(request, _result_for_empty_targets(request))
+        protect_caller_id(request, core_targets, False)
         outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
         if _is_ack(request):
             relay_ack(request, core_targets, outcome)
@@ -444,6 +455,7 @@ class Request(RequestEditor):
         timeout: float | None = None,
         response_timeout: float | None = None,
         resource: str = "",
+        authenticate: bool = True,
     ) -> Awaitable[RelayResult]:
         """Forward the request to a gateway set, failing over until one gateway accepts it.
 
@@ -457,10 +469,13 @@ class Request(RequestEditor):
             timeout: Seconds to wait for each gateway's final response.
             response_timeout: Seconds to wait for each gateway's first response.
             resource: Count the call against this load_balancer resource only.
+            authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
+                address, or makes an emergency call. False relays for any sender, as a public voicemail number must.
 
         Returns:
             The result. Its `gateway` is None if all attempts failed. Unless the handler does
-            something else, the caller then gets the best failure, or 503 if no gateway was free.
+            something else, the caller then gets the best failure, or 503 if no gateway was free. The status is 403
+            if the sender would have to authenticate after an earlier relay.
 
         Raises:
             ValueError: There is no such `[gateways.NAME]`. A set that a table lacks counts as empty.
@@ -470,6 +485,9 @@ class Request(RequestEditor):
             if result.gateway is None:
                 request.log("no carrier", status=result.status)
         """
+        if authenticate and not may_relay(self._request, None):
+            return _make_denied_result(self._request)
+        protect_caller_id(self._request, None, True)
         return relay_to_gateways(
             self._request,
             _unwrap_gateways(gateways),
@@ -528,6 +546,8 @@ class Request(RequestEditor):
         """
         if not isinstance(by, User):
             raise TypeError("`by` must be a user from find_user() or authorize()")
+        if not may_relay(self._request, []):  # the user pays, but the caller must not pose as another user
+            return _make_denied_result(self._request)
         user = encode_text(by.aor)
         awaitable = start_forward(self._request, encode_text(number), user, encode_text(reason), max_forwards)
         return MappedAwaitable(MissingAwaitDetector("forward", awaitable), self._to_public_relay_result)
@@ -944,6 +964,14 @@ def _result_for_empty_targets(request: ProxyRequest) -> RelayFuture:
     outcome = RelayFuture()
     outcome.end(487 if request.cancelled else 480)
     return outcome
+
+
+def _make_denied_result(request: ProxyRequest) -> RelayResult:
+    """Return the result of a relay for a sender that has not authenticated, and can no longer be challenged."""
+    request.enforce_async_operation_limit()
+    outcome = RelayFuture()
+    outcome.end(request.final_status or 403)
+    return to_public_relay_result(request, outcome)
 
 
 def _find_address_row(request: ProxyRequest, group: int, pattern: str) -> AddressRow | None:

@@ -13,8 +13,8 @@ from proxy.api.public.values cimport (
     to_public_user,
 )
 from proxy.core.forwarding cimport ForwardingState
-from proxy.core.privacy cimport is_anonymous_uri
 from proxy.core.targets cimport target_for_request_uri
+from proxy.core.withheld cimport is_withheld
 from proxy.features.access.actor cimport is_in_called_tenant
 from proxy.features.auth.sender cimport needs_authentication
 from proxy.features.gateways.gateway_sets cimport find_source_gateway

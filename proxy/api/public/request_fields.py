@@ -27,8 +27,8 @@ from proxy.api.public.values import (
 )
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body
-from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.targets import target_for_request_uri
+from proxy.core.withheld import is_withheld
 from proxy.features.access.actor import is_in_called_tenant
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.sender import needs_authentication
@@ -223,9 +223,10 @@ class RequestFields(Server):
 
     @property
     def is_anonymous(self) -> bool:
-        """True if the caller withholds its identity: by an anonymous From, or by a header such as `Privacy: id`."""
-        message, changes = self._request.message, self._request.forwarding.pending_header_changes
-        return is_anonymous_uri(parse_uri(message.from_uri)) or asks_for_identity_privacy(message, changes)
+        """True if the caller withholds its number: by a header such as `Privacy: id`, or by "Anonymous" as the name or
+        the URI in From. It is False for `unavailable@unknown.invalid`, which means that the network has no number.
+        """
+        return is_withheld(self._request.message, self._request.forwarding.pending_header_changes)
 
     @property
     def has_identity(self) -> bool:

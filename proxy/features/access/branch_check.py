@@ -7,6 +7,7 @@ from hmac import compare_digest
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
+from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
@@ -16,6 +17,7 @@ from proxy.features.access.actor import find_actor, find_sender
 from proxy.features.access.commands import find_command, list_event_packages
 from proxy.features.access.owner import find_owner
 from proxy.features.access.permissions import NOBODY, Action, Actor, is_permitted
+from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
@@ -43,6 +45,11 @@ class Command(NamedTuple):
     action: Action
     actors: set[Actor]
     exempt: frozenset[bytes] = frozenset()
+
+
+def is_table_enforced(worker: WorkerContext) -> bool:
+    """Return False for a policy without the default checks, which decides by itself if there is one tenant."""
+    return DefaultChecks in worker.features or has_several_tenants(worker.registrar.rules.domains)
 
 
 async def identify_command_sender(policy: PolicyHandler, request: ProxyRequest) -> None:
@@ -95,7 +102,7 @@ def check_intercom_uri(forwarding: ForwardingState, target: Target, address: Add
     worker, domains = forwarding.worker, forwarding.worker.registrar.rules.domains
     if forwarding.message.to_tag or not _INTERCOM_PARAMETER.search(unquote_to_bytes(target.uri)):
         return 0
-    if Authentication not in worker.features or not has_several_tenants(domains):
+    if Authentication not in worker.features or not is_table_enforced(worker):
         return 0
     actor = NOBODY if forwarding.uri_from_3xx_or_refer else find_sender(forwarding)  # a 3xx or a REFER has named it
     owner = find_owner(forwarding, target, address, actor)

@@ -19,11 +19,11 @@ from proxy.features.access.branch_check import (
     check_branch,
     check_intercom_uri,
     identify_command_sender,
+    is_table_enforced,
     prepare_branch_check,
 )
 from proxy.features.access.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.access.replaces import check_referenced_calls
-from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.topology_hiding.dialog_references import is_refer, may_reference_dialog
 from proxy.registrar.lookup import Target
@@ -35,7 +35,7 @@ if not cython.compiled:
 
 
 class AccessGuard(Feature):
-    """Keeps a request from controlling the phones and calls of another tenant. It needs `[auth]`."""
+    """Keeps a request from controlling phones and calls that its actor has no right to. It needs `[auth]`."""
 
     def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
         """Return the handler for an in-dialog request. For a command, it first identifies the sender."""
@@ -44,7 +44,7 @@ class AccessGuard(Feature):
             return partial(identify_refer_sender, policy)
         if len(forwarding_state.dialog_id) > 0 or not _may_be_command(message):
             return policy
-        if worker.features.get(Authentication) is None or not has_several_tenants(worker.registrar.rules.domains):
+        if worker.features.get(Authentication) is None or not is_table_enforced(worker):
             return policy
         return partial(identify_command_sender, policy)
 
@@ -59,11 +59,11 @@ class AccessGuard(Feature):
             return
         if is_refer(message):
             reject_refer_if_unauthorized(request, targets)
-        if has_several_tenants(received.worker.registrar.rules.domains):
+        if is_table_enforced(received.worker):
             prepare_branch_check(request)
             if may_replace:
                 check_referenced_calls(request)
-        elif _needs_check_with_one_tenant(request):
+        elif _is_sender_hidden_from_policy(request):
             prepare_branch_check(request)
 
     def check_destination(
@@ -77,7 +77,7 @@ class AccessGuard(Feature):
         return 0 if forwarding_state.command is None else check_branch(forwarding_state, target, address)
 
 
-def _needs_check_with_one_tenant(request: ProxyRequest) -> bool:
+def _is_sender_hidden_from_policy(request: ProxyRequest) -> bool:
     """Return True for the requests on which the policy cannot decide, because it does not see their sender."""
     forwarding = request.forwarding
     if not request.in_dialog:

@@ -99,10 +99,9 @@ async def _unless_suspended(request: ProxyRequest, auth: Authentication, user: U
 
 
 def record_billing_account(request: ProxyRequest, user: User) -> None:
-    """Record the authenticated sender of any request but a REGISTER, as its actor and as the account to bill."""
+    """Record the authenticated sender of a request, as its actor and as the account to bill."""
     forwarding = request.forwarding
-    if forwarding.is_invite or request.method != "REGISTER":
-        forwarding.authenticated_caller = user.aor
+    forwarding.authenticated_caller = user.aor
     if forwarding.is_invite and forwarding.dialog is not None and not request.in_dialog:
         forwarding.dialog.update_or_retry(
             Dialog.put_optional_field, CALLER_ACCOUNT_FIELD, forwarding.authenticated_caller

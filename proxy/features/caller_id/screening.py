@@ -6,6 +6,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_anonymous_uri, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest
+from proxy.core.withheld import is_withheld
 from proxy.features.caller_id.claims import remove_received_claims
 from proxy.features.caller_id.evidence import account_uri, find_allowed_number, shows_other_number, user_uri
 from proxy.features.gateways.gateway_sets import find_source_gateway
@@ -29,11 +30,11 @@ def apply_screening(request: ProxyRequest, number: bytes, allowed: tuple[bytes, 
         return True
     if allowed:
         number = find_allowed_number(message, allowed) or number
-    uri = user_uri(number, _local_domain(request)) if number else _verified_uri(request)
-    sender = message.from_uri
-    is_private = asks_for_identity_privacy(message, forwarding.pending_header_changes) or (
-        sender != uri and is_anonymous_uri(parse_uri(sender))
-    )
+    uri = user_uri(number, _local_domain(request)) if number else find_verified_uri(request)
+    changes = forwarding.pending_header_changes
+    # A user whose own name is "anonymous" withholds nothing by using it.
+    is_own_name = message.from_uri == uri and is_anonymous_uri(parse_uri(uri)) and not request.is_transfer_invite
+    is_private = asks_for_identity_privacy(message, changes) if is_own_name else is_withheld(message, changes)
     _remove_identities(request)
     if is_private and request._is_emergency():  # the emergency centre must be able to call back
         forwarding.header_changes().remove(b"Privacy")
@@ -60,7 +61,7 @@ def _is_asserted_already(request: ProxyRequest) -> bool:
     return find_source_gateway(request) is not None
 
 
-def _verified_uri(request: ProxyRequest) -> bytes:
+def find_verified_uri(request: ProxyRequest) -> bytes:
     """Return the caller's proven URI, else that of the user who forwards or transfers the call, else b""."""
     if request.verified_caller_uri:
         return request.verified_caller_uri
@@ -98,12 +99,17 @@ def _screen_referred_by(request: ProxyRequest) -> None:
 def _withhold(forwarding: ForwardingState, uri: bytes) -> None:
     """Make From anonymous, and name the caller only to the trust domain (RFC 3325 §9.3)."""
     forwarding.anonymize_from()
+    request_identity_privacy(forwarding)
+    if uri:
+        forwarding.header_changes().add(b"P-Asserted-Identity", b"<" + uri + b">")
+
+
+def request_identity_privacy(forwarding: ForwardingState) -> None:
+    """Put `id` into the Privacy header, and keep the other kinds of privacy that the sender has asked for."""
     changes = forwarding.header_changes()
     requested = b";".join(changes.values_after_changes(b"Privacy")).lower()
     kept = [value for value in (b"header", b"session", b"user", b"critical") if value in requested]
     changes.replace(b"Privacy", b";".join([b"id", *kept]))
-    if uri:
-        changes.add(b"P-Asserted-Identity", b"<" + uri + b">")
 
 
 def _present(forwarding: ForwardingState, uri: bytes, name: bytes | None) -> None:
@@ -112,14 +118,14 @@ def _present(forwarding: ForwardingState, uri: bytes, name: bytes | None) -> Non
     sender = parse_name_addr(changes.new_header_value(FROM) or message.value(message.first_header_index(FROM)))
     display = sender.display
     if name is None:
-        name = display if display and _is_acceptable_name(display, uri) else b""
+        name = display if display and is_acceptable_name(display, uri) else b""
     if name != display or (sender.uri != uri and not _names_same_user(forwarding, sender.uri, uri)):
         forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, name, uri))
     parts = (quote_string(name), b" <", uri, b">") if name else (b"<", uri, b">")
     changes.add(b"P-Asserted-Identity", b"".join(parts))
 
 
-def _is_acceptable_name(name: bytes, uri: bytes) -> bool:
+def is_acceptable_name(name: bytes, uri: bytes) -> bool:
     """Return True if the sender's display name may accompany the verified `uri`."""
     has_digit = False
     for byte in name:

@@ -42,7 +42,7 @@ def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str, pr
     changes, message = forwarding_state.header_changes(), forwarding_state.message
     current = changes.new_header_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
-    if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
+    if changes.lines_to_insert or changes.line_edits or may_contain_verstat(message.data):
         sender = _without_verstat(current)
         for name in IDENTITY_HEADERS:
             lines = changes.values_after_changes(name)
@@ -75,7 +75,7 @@ def _names_another_caller(sender: bytes, number: str) -> bool:
 
 def _without_verstat(value: bytes) -> bytes:
     """Return a header value without `verstat` user, URI and header parameters."""
-    if not _may_contain_verstat(value):
+    if not may_contain_verstat(value):
         return value
     # In a quoted string only the name is overwritten, in case a phone's parser is lenient.
     return _VERSTAT_PARAM_PATTERN.sub(lambda match: _VERSTAT_START_PATTERN.sub(b";-", match[1] or b""), value)
@@ -104,5 +104,6 @@ def _replace_header(changes: HeaderChanges, name: bytes, values: list[bytes]) ->
         changes.remove(name)
 
 
-def _may_contain_verstat(text: bytes) -> bool:
+def may_contain_verstat(text: bytes) -> bool:
+    """Return False if a text certainly has no `verstat` parameter."""
     return b"verstat" in text.lower() or (b"%" in text and _VERSTAT_START_PATTERN.search(text) is not None)

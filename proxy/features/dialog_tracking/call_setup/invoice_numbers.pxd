@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.privacy cimport asks_for_identity_privacy
+from proxy.core.withheld cimport is_withheld
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport contains_text, find_byte
 from proxy.sip.message cimport Message

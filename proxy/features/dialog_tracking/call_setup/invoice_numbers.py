@@ -6,8 +6,8 @@ import cython
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.privacy import asks_for_identity_privacy
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
+from proxy.core.withheld import is_withheld
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY
 
@@ -31,7 +31,7 @@ def encode_invoice_numbers(forwarding: ForwardingState) -> bytes:
     _add_user_part(forwarding.request_uri)
     _buffer.add(b"\0")
     _add_user_part(asserted or sender)
-    if contains_text(sender, b"nonymous") or asks_for_identity_privacy(message, changes):
+    if is_withheld(message, changes):
         _buffer.add(b"\0")
     return _buffer.to_bytes()
 

@@ -34,7 +34,7 @@ def test_new_counter_names_reuse_slots_of_old_ones():
 def test_policy_increments_declared_counters_only(tmp_path):
     script, settings = tmp_path / "policy.py", tmp_path / "sipherd.toml"
     script.write_text("async def on_request(request):\n    request.count(request.uri.user)\n    request.reply(404)\n")
-    settings.write_text('node.protected_mode = false\n[routing]\nscript = "policy.py"\n[metrics]\ncounters = ["abroad"]\n')
+    settings.write_text('node.protected_mode = false\nrouting.script = "policy.py"\nmetrics.counters = ["abroad"]')
     for kit in (PolicyKit(script), PolicyKit(settings=settings)):
         kit.request("OPTIONS", "sip:abroad@example.com")
         assert kit.count("policy:abroad") == 1

@@ -1,0 +1,159 @@
+"""What the server does to the caller ID of each relayed request, whether or not the policy screens it.
+
+It removes the identities that an untrusted sender claims (RFC 3325 §5), and keeps a withheld number from untrusted
+parties (RFC 3323 §5). Whatever the policy has set itself stays.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from proxy.constants import SIP_PORT
+from proxy.core.forwarding import ForwardingState
+from proxy.core.next_hop.locate import address_if_ip_literal
+from proxy.core.privacy import PRIVATE_HEADERS, is_anonymous_uri, is_trusted_address
+from proxy.core.proxy_request import ProxyRequest
+from proxy.core.targets import target_for_request_uri
+from proxy.core.withheld import is_withheld
+from proxy.dialog.feature_state.topology_hiding import FLAG_KEEP_CONTACT_USER, TopologyHidingState
+from proxy.features.access.sender_check import DefaultChecks, is_trusted_sender
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.caller_numbers import number_in
+from proxy.features.caller_id.claims import remove_unverified_claims
+from proxy.features.caller_id.screening import (
+    apply_screening,
+    find_verified_uri,
+    is_acceptable_name,
+    request_identity_privacy,
+)
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
+from proxy.registrar.lookup import Target
+from proxy.sip.header_ids import CONTACT, FROM, ORGANIZATION, P_ASSERTED_IDENTITY, SUBJECT, USER_AGENT
+from proxy.sip.headers import parse_name_addr, rewrite_name_addr
+from proxy.sip.uri import parse_uri
+
+_FREE_TEXT_HEADERS: Final = (0, ORGANIZATION, SUBJECT, USER_AGENT)  # 0 stands for all that the parser does not know
+_NUMBER_END_DIGITS: Final = 6  # the country and area codes may be spelt in another way
+
+
+def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_for_gateways: bool) -> None:
+    """Prepare an initial request for `targets`, for a gateway set, or with neither for its own Route or Request-URI."""
+    if request.in_dialog or request.worker.features.get(DefaultChecks) is None:
+        return
+    forwarding = request.forwarding
+    if not forwarding.is_invite and request.method == "REGISTER":
+        return
+    is_user = len(forwarding.authenticated_caller) > 0
+    is_asserted = not is_user and (request.is_transfer_invite or is_trusted_sender(forwarding))
+    has_auth = is_user or request.worker.features.get(Authentication) is not None
+    has_claimed = not is_asserted and remove_unverified_claims(forwarding, has_auth)
+    if is_user and not _has_asserted_identity(forwarding):
+        _remove_other_number_from_name(request)
+        if has_claimed or is_withheld(forwarding.message, forwarding.pending_header_changes):
+            _assert_identity(forwarding, find_verified_uri(request))
+    elif has_auth and request.forwarded_by is not None and (is_for_gateways or not _are_phones(targets)):
+        _screen_forwarded_call(request)
+    if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
+        untrusted = [] if is_for_gateways else _list_untrusted(forwarding, targets)
+        if untrusted or (has_auth and (is_user or is_asserted)):
+            _withhold(forwarding, is_asserted, len(untrusted) > 0)
+        if untrusted:
+            _hide_number(request, untrusted, targets is None)
+
+
+def _has_asserted_identity(forwarding: ForwardingState) -> bool:
+    """Return True if a request will be sent with P-Asserted-Identity."""
+    changes, is_received = forwarding.pending_header_changes, forwarding.message.has(P_ASSERTED_IDENTITY)
+    if changes is None:
+        return is_received
+    if changes.has_added_header(P_ASSERTED_IDENTITY):
+        return True
+    return is_received and len(changes.values_after_changes(b"P-Asserted-Identity")) > 0
+
+
+def _assert_identity(forwarding: ForwardingState, uri: bytes) -> None:
+    forwarding.header_changes().add(b"P-Asserted-Identity", b"<" + uri + b">")
+
+
+def _remove_other_number_from_name(request: ProxyRequest) -> None:
+    """Remove a user's display name if it shows another number. `authorize` has verified only the URI."""
+    forwarding = request.forwarding
+    received = forwarding.message.from_addr
+    name = received.display
+    if len(name) == 0 or name.lower() == b"anonymous" or is_acceptable_name(name, received.uri):
+        return
+    new_from = forwarding.header_changes().new_header_value(FROM)
+    sender = parse_name_addr(new_from) if new_from else received
+    if sender.display == name and not is_acceptable_name(name, find_verified_uri(request)):
+        forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, b"", None))
+
+
+def _are_phones(targets: list[Target] | None) -> bool:
+    return targets is not None and all(len(target.aor) > 0 for target in targets)
+
+
+def _screen_forwarded_call(request: ProxyRequest) -> None:
+    """Keep a user from presenting any number by forwarding or transferring an unauthenticated call to a carrier."""
+    forwarding = request.forwarding
+    if not _has_asserted_identity(forwarding) and FROM not in forwarding.headers_before_rewrite:
+        apply_screening(request, b"", (), None)
+
+
+def _list_untrusted(forwarding: ForwardingState, targets: list[Target] | None) -> list[Target]:
+    """Return the targets that are phones, or whose next hop is neither a gateway nor in the `address` table."""
+    candidates = [target_for_request_uri(forwarding)] if targets is None else targets
+    return [target for target in candidates if target.aor or not _leads_to_trusted_server(forwarding, target)]
+
+
+def _leads_to_trusted_server(forwarding: ForwardingState, target: Target) -> bool:
+    hop = forwarding.next_hop(target)
+    address = address_if_ip_literal(hop.maddr or hop.host, hop.port or SIP_PORT)
+    if address is not None:
+        return is_trusted_address(forwarding.worker, address)
+    gateways = forwarding.worker.features[GatewayAndTrustedAddresses].gateways
+    return gateways is not None and (hop.maddr or hop.host) in gateways.configured_host_names
+
+
+def _withhold(forwarding: ForwardingState, is_asserted: bool, is_for_untrusted: bool) -> None:
+    """Make From anonymous, and move a number that the trust domain has put there into P-Asserted-Identity."""
+    uri = forwarding.message.from_uri
+    if is_asserted and not _has_asserted_identity(forwarding) and not is_anonymous_uri(parse_uri(uri)):
+        _assert_identity(forwarding, uri)
+    if is_for_untrusted or FROM not in forwarding.headers_before_rewrite:  # a carrier may need the policy's From
+        forwarding.anonymize_from()
+    request_identity_privacy(forwarding)
+
+
+def _hide_number(request: ProxyRequest, targets: list[Target], is_default_target: bool) -> None:
+    """Keep Contact, Via, the identity headers and any other header that has the caller's number from `targets`."""
+    forwarding, message = request.forwarding, request.message
+    numbers = _list_caller_numbers(forwarding)
+    names = list(PRIVATE_HEADERS)
+    for index in range(message.header_count):
+        if message.header_id[index] in _FREE_TEXT_HEADERS and _contains_any(message.value(index), numbers):
+            names.append(message.data[message.name_start[index] : message.value_start[index]].rstrip(b": \t\r\n"))
+    for name in names if is_default_target else ():
+        forwarding.header_changes().remove(name)
+    while targets:
+        target = targets.pop()
+        target.removed_headers = (*(target.removed_headers or ()), *names)
+        if target.fallback_outbound_flow is not None:
+            targets.append(target.fallback_outbound_flow)
+    hiding = forwarding.topology_hiding_state or TopologyHidingState()
+    prefix = hiding.call_id_prefix or (MASKED_CALL_ID_PREFIX if _contains_any(message.call_id, numbers) else b"")
+    forwarding.adds_record_route = True
+    forwarding.topology_hiding_state = TopologyHidingState(hiding.flags.replace(FLAG_KEEP_CONTACT_USER, b""), prefix)
+
+
+def _list_caller_numbers(forwarding: ForwardingState) -> list[bytes]:
+    """Return the texts by which a header would reveal the caller: the end of a number, or the user part of a URI."""
+    message = forwarding.message
+    users = {number_in(message.header(header)) for header in (FROM, CONTACT, P_ASSERTED_IDENTITY)}
+    users.add(forwarding.authenticated_caller.rpartition(b"@")[0])
+    ends = [user[-_NUMBER_END_DIGITS:] for user in users if len(user) >= _NUMBER_END_DIGITS]
+    return [b":%b@" % user for user in users if user] + [end for end in ends if end.isdigit()]
+
+
+def _contains_any(text: bytes, parts: list[bytes]) -> bool:
+    return any(part in text for part in parts)
