@@ -300,3 +300,8 @@ PRELOADED_ROUTE: Final = _declare(
     "the request has a Route header for another server",
     "Set the phone's outbound proxy to an address or a domain of this server, or clear it.",
 )
+TOO_MANY_WRONG_PASSWORDS: Final = _declare(
+    b"throttled",
+    "the sender has tried too many wrong passwords, so this one was not checked",
+    "Correct the password in the phone. It is checked again within 30 seconds.",
+)

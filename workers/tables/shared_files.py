@@ -29,6 +29,7 @@ from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import InterProcessQueue
+from proxy.shm.leaky_buckets import LeakyBuckets
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
@@ -164,6 +165,7 @@ class SharedTables:
     domain_and_address_rows: SharedDatabaseTableCache | None
     dialplan_rows: SharedDatabaseTableCache | None
     nonces: NonceTable | None  # None: authentication is disabled
+    wrong_passwords: LeakyBuckets | None  # None: authentication is disabled
     user_directory: DirectoryTable | None  # None: no SQL database is used
     trunks: DirectoryTable | None  # None: no SQL database is used, or authentication is disabled
     inboxes: list[InterProcessQueue | None]  # per worker slot, created on first use

@@ -1,6 +1,6 @@
 """The shared files for authentication: the query cache, the user directory, used nonces and small database tables.
 
-All of them survive a restart, so the server can start while the database is unreachable.
+All but the counts of wrong passwords survive a restart, so the server can start while the database is unreachable.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from proxy.features.auth.result_cache import UserCache
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.directory_table import DirectoryTable
+from proxy.shm.leaky_buckets import LeakyBuckets
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from workers.settings.phones import AuthSettings
@@ -27,6 +28,8 @@ DB_QUERY_CACHE_FILE: Final = "answers.table"
 USER_DIRECTORY_FILE: Final = "directory.table"
 TRUNK_TABLE_FILE: Final = "trunks.table"
 _NONCES_FILE: Final = "nonces.table"
+_WRONG_PASSWORDS_FILE: Final = "passwords.state"
+WRONG_PASSWORD_BUCKETS: Final = 65_536
 DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
 DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
 DOMAIN_CACHED_TABLE_ID: Final = 0
@@ -150,6 +153,13 @@ def _open_used_nonce_table(context: TableSetupContext) -> NonceTable | None:
     )
 
 
+def _create_wrong_password_buckets(context: TableSetupContext) -> LeakyBuckets | None:
+    """Create the counts of wrong passwords; return None unless authentication is enabled."""
+    if not context.config.auth.enabled:
+        return None
+    return LeakyBuckets.create(context.delete_old_file_and_get_path(_WRONG_PASSWORDS_FILE), WRONG_PASSWORD_BUCKETS)
+
+
 def _nonce_table_matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
     """Return True if a nonce table has the configured capacity and nonce lifetime."""
     is_too_large = nonces.capacity >= 2 * max(auth.nonces, 10)
@@ -204,6 +214,12 @@ SHARED_FILE_SPECS: Final = (
     ),
     SharedFileSpec(
         "nonces", _NONCES_FILE, _open_used_nonce_table, make_reopen_function_for_upgrade(NonceTable), is_persistent=True
+    ),
+    SharedFileSpec(
+        "wrong_passwords",
+        _WRONG_PASSWORDS_FILE,
+        _create_wrong_password_buckets,
+        make_reopen_function_for_upgrade(LeakyBuckets),
     ),
     SharedFileSpec(
         "user_directory",

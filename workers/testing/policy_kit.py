@@ -44,6 +44,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
+from proxy.features.auth.throttle import PasswordThrottle
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.lookups.http_lookup import (
     LOOKUP_UNREACHABLE,
@@ -56,6 +57,7 @@ from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
 from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
+from proxy.shm.leaky_buckets import LeakyBuckets
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.policy_events import encode_event_json
 from proxy.shm.query_cache_table import QueryCacheTable
@@ -73,6 +75,7 @@ from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.iso_times import parse_iso_time
+from workers.tables.users import WRONG_PASSWORD_BUCKETS
 from workers.testing.bytes_str_mixing import load_policy_with_bytes_str_checks
 from workers.testing.configured import (
     FakeBans,
@@ -184,6 +187,8 @@ def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Con
         ),
         worker.features[UserLookup],
     )
+    buckets = without_descriptor(LeakyBuckets.create(None, WRONG_PASSWORD_BUCKETS))
+    worker.features[PasswordThrottle] = PasswordThrottle(buckets)
 
 
 def is_digest_challenge(response: Message) -> bool:

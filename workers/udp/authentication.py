@@ -24,6 +24,7 @@ from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnounc
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.required_tables import DatabaseReadinessGate, mark_table_as_loaded
+from proxy.features.auth.throttle import PasswordThrottle
 from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
@@ -400,6 +401,8 @@ def setup_database_access(
             partial(broadcast_to_workers, process_context, InternalMessage.CREDENTIALS_REJECTED)
         )
         worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_REJECTED)] = watch.on_rejection
+    if (buckets := process_context.tables.wrong_passwords) is not None:
+        worker.features[PasswordThrottle] = PasswordThrottle(buckets)
     loader = AuthDataLoader(process_context, tables, worker, send_query, trunks)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup

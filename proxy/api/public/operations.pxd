@@ -9,6 +9,7 @@ from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials
 from proxy.features.auth.fast_digest cimport authenticate_fast
 from proxy.features.auth.sender cimport record_billing_account
+from proxy.features.auth.throttle cimport PasswordThrottle
 from proxy.features.home_nodes.forwarding cimport filter_reachable_bindings
 from proxy.registrar.save cimport RegisterResult
 from proxy.sip.address cimport Address
@@ -30,7 +31,7 @@ cdef class DigestAuthAwaitable:
 cpdef DigestAuthAwaitable make_authorization(
     ProxyRequest request, bytes realm, object www, bint check_user, bint wraps_user
 )
-@cython.locals(is_register=bint, as_registrar=bint, user=User)
+@cython.locals(is_register=bint, as_registrar=bint, user=User, throttle=PasswordThrottle)
 cdef object _try_authenticate_fast(ProxyRequest request, bytes realm, object use_401_challenge, bint check_user)
 @cython.locals(worker=WorkerContext, result=RegisterResult, feature=Feature)
 cpdef save_and_respond(ProxyRequest request)

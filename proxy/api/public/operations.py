@@ -22,6 +22,7 @@ from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, record_billing_account
 from proxy.features.auth.source_address import find_address_owner
+from proxy.features.auth.throttle import PasswordThrottle
 from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.b2bua.other_sites import join_remote_consultation
 from proxy.features.b2bua.refer_handler import accept_refer
@@ -129,6 +130,9 @@ def _try_authenticate_fast(
         challenge_for_credentials(request, auth, realm, as_registrar, check_user)
         return None
     if not check_user or realm is not None or as_registrar != is_register:
+        return NotImplemented
+    throttle = request.worker.features.get(PasswordThrottle)
+    if throttle is not None and throttle.may_apply(request):
         return NotImplemented
     user = authenticate_fast(request, auth, is_register)
     if user is None:

@@ -31,6 +31,7 @@ from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1, is_pbx, is_suspended
 from proxy.features.auth.suspension import admit_suspended_user
+from proxy.features.auth.throttle import PasswordThrottle
 from proxy.features.auth.user_lookup import UserLookup, find_block_owner
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
@@ -662,10 +663,7 @@ async def authorize(
         auth.challenge(request, as_registrar, realm, True)
         return None
     domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
-    if password is None:
-        user = await _verify_stored_password(request, auth, credentials, domain)
-    else:
-        user = _verify_policy_password(request, auth, credentials, domain, password)
+    user = await _verify_password(request, auth, credentials, domain, password)
     if user is None:
         _announce_rejection(request)
         if not _is_replied_or_passed_to_other_worker(request):
@@ -738,6 +736,27 @@ def _is_replied_or_passed_to_other_worker(request: ServerRequest) -> bool:
     sent, or the request was dropped here, as happens when it is passed to another worker.
     """
     return request.final_status > 0 or request.dropped
+
+
+async def _verify_password(
+    request: ServerRequest, auth: Authentication, credentials: Credentials, domain: bytes, password: bytes | None
+) -> User | None:
+    """Return the user whom credentials prove, by the stored or the given password. A guesser gets 503 instead."""
+    throttle = request.worker.features.get(PasswordThrottle)
+    claimed = User(credentials.username, credentials.realm, domain)
+    if throttle is not None and throttle.reject_if_throttled(request, claimed):
+        return None
+    if password is None:
+        user = await _verify_stored_password(request, auth, credentials, domain)
+    else:
+        user = _verify_policy_password(request, auth, credentials, domain, password)
+    if throttle is None or _is_replied_or_passed_to_other_worker(request):
+        return user
+    if throttle.reject_if_throttled(request, claimed):  # a burst of guesses may have waited for the database together
+        return None
+    if user is None:
+        throttle.count_wrong_password(request, claimed)
+    return user
 
 
 async def _verify_stored_password(
