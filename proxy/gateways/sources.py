@@ -9,6 +9,7 @@ from typing import Final
 from proxy.gateways.gateway import Gateway
 from proxy.limits.source_keys import Network
 from proxy.sip.address import Address
+from proxy.sip.browsers import is_browser
 
 _ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port
 # the key under which all gateways of a host are indexed
@@ -116,6 +117,8 @@ class GatewaysBySourceAddress:
         the gateways' `sources` settings are searched only if no gateway has the host as its own
         address.
         """
+        if source.flow and is_browser(source):
+            return None
         gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None

@@ -9,6 +9,7 @@ from proxy.errors import BadMessage
 from proxy.limits import causes
 from proxy.limits.source_keys import TrustedNetworks, source_key_from_sockaddr
 from proxy.sip.address import address_with_transport, parse_address
+from proxy.sip.browsers import mark_as_browser
 from proxy.streams import websocket
 from proxy.streams.proxy_protocol import ProxyHeaderError, parse_proxy_header
 from proxy.streams.websocket import WebSocketFrameReader
@@ -147,6 +148,8 @@ class ConnectionHandshaker:
         if not is_upgraded:
             connection.handshake_failure_cause = causes.WEBSOCKET_HANDSHAKE
             raise BadMessage("not a SIP WebSocket handshake")
+        if upgrade.has_origin:
+            connection.peer_address = mark_as_browser(connection.peer_address)
         connection.websocket_upgrade_handler = None
         connection.websocket_reader = WebSocketFrameReader()
         return upgrade.trailing_data

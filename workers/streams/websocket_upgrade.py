@@ -30,6 +30,7 @@ class WebSocketUpgrade:
         self.http_connection = h11.Connection(h11.SERVER, max_incomplete_event_size=_MAX_REQUEST_BYTES)
         self.response = b""
         self.trailing_data = b""
+        self.has_origin = False  # every browser sends Origin
         self.forwarded_for: list[bytes] = []  # hosts from X-Forwarded-For
 
     def feed(self, data: bytes) -> bool | None:
@@ -53,6 +54,7 @@ class WebSocketUpgrade:
             return self.reject(400)
         if self.allowed_origins and headers.get(b"origin", b"").lower() not in self.allowed_origins:
             return self.reject(403)
+        self.has_origin = b"origin" in headers
         self.forwarded_for = list(map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for")))
         accept = b64encode(sha1(key + _WEBSOCKET_GUID, usedforsecurity=False).digest())
         self.response = self._format_response(

@@ -191,7 +191,7 @@ class Request(RequestEditor):
             if await request.check_trusted() or await request.authorize():
                 await request.relay_to("carriers")
         """
-        return MissingAwaitDetector("check_trusted", find_trusted_peer(self))
+        return MissingAwaitDetector("check_trusted", find_trusted_peer(self, self._request.source))
 
     # -- finding targets ---------------------------------------------------------------------------
 

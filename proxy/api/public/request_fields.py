@@ -34,6 +34,7 @@ from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.sender import needs_authentication
 from proxy.features.gateways.gateway_sets import find_source_gateway
 from proxy.registrar.registration import is_behind_nat
+from proxy.sip.browsers import list_certificate_names
 from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 from proxy.sip.headers import NameAddr, parse_name_addr
@@ -190,8 +191,7 @@ class RequestFields(Server):
     @property
     def certificate_names(self) -> tuple[str, ...]:
         """The names in the sender's TLS certificate, if `[tls] client_ca` has verified it."""
-        names = self._request.source.tls_server_name
-        return tuple(names.decode().split(",")) if names else ()
+        return tuple([name.decode() for name in list_certificate_names(self._request.source)])
 
     @property
     def behind_nat(self) -> bool:

@@ -6,17 +6,20 @@ import re
 from typing import Any, Final
 
 from proxy.features.auth.address_groups import AddressRow
+from proxy.sip.address import Address
+from proxy.sip.browsers import is_browser
 
 _SELECT_TRUSTED_PEERS_SQL: Final = (
     "SELECT proto, from_pattern, ruri_pattern, tag FROM trusted WHERE src_ip = :address ORDER BY priority, id"
 )
 
 
-async def find_trusted_peer(request: Any) -> AddressRow | None:
+async def find_trusted_peer(request: Any, source: Address) -> AddressRow | None:
     """Return the first row of the `trusted` table that matches a request's sender. The result is
     None if no row matches or the SQL query fails.
     """
-    if request.transferred_by is not None:  # a transferred call has another party's source address
+    # A transferred call has another party's source address.
+    if request.transferred_by is not None or is_browser(source):
         return None
     host, transport = request.source.host, request.transport
     result = await request.sql_query(_SELECT_TRUSTED_PEERS_SQL, address=host)

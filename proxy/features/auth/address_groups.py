@@ -15,6 +15,7 @@ from proxy.constants import TRANSPORT_NAMES
 from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.sip.address import Address
+from proxy.sip.browsers import is_browser
 
 ANY_GROUP = 0
 _ANY_PORT = 0
@@ -110,8 +111,8 @@ class AddressGroups(Feature):
         return _first_group_id_for_port(self.entries_for_host(address), address.port)
 
     def entries_for_host(self, address: Address) -> list[AddressRow]:
-        """Return the entries whose network contains an address's host, longest prefix first."""
-        if not self._networks_by_prefix_length:
+        """Return the entries whose network contains an address's host, longest prefix first; none for a browser."""
+        if not self._networks_by_prefix_length or is_browser(address):
             return []
         raw, offset = address.sockaddr, 4
         if address.is_v6:

@@ -18,6 +18,7 @@ from proxy.features.auth.trunk_accounts import AddressOwner, TrunkAccounts, sele
 from proxy.features.auth.user_lookup import resolve_alias
 from proxy.limits.counters import AUTH_ACCEPTED_BY_ADDRESS
 from proxy.registrar.lookup import lookup
+from proxy.sip.browsers import is_browser
 from proxy.sip.header_ids import AUTHORIZATION, CONTACT, PROXY_AUTHORIZATION, TO
 from proxy.sip.headers import contact_uri, rewrite_name_addr
 from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
@@ -35,7 +36,7 @@ def find_address_owner(request: ProxyRequest) -> AddressOwner | None:
     if trunks is None or request.method == "REGISTER" or message.has(PROXY_AUTHORIZATION) or message.has(AUTHORIZATION):
         return None
     if trunks.last_checked_request is not message:  # `must_authenticate` and both paths of `authorize` ask in turn
-        owners = trunks.list_address_owners(request.source.host)
+        owners = [] if is_browser(request.source) else trunks.list_address_owners(request.source.host)
         trunks.last_address_owner = _select_owner(request, owners) if owners else None
         trunks.last_checked_request = message
     owner: AddressOwner | None = trunks.last_address_owner

@@ -7,6 +7,7 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.privacy import asks_for_identity_privacy
 from proxy.features.stir_shaken.verstat import may_contain_verstat
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.sip.browsers import is_browser
 from proxy.sip.header_ids import (
     DIVERSION,
     HISTORY_INFO,
@@ -102,8 +103,10 @@ class InDialogScreening(Feature):
         """Remove the identity headers, unless the sender is a gateway, a trusted address or a cluster node."""
         message = forwarding_state.message
         for index in range(message.header_count):
-            if _PARTY_HEADER_BITS >> message.header_id[index] & 1 and not self._trusted.contains(
-                forwarding_state.worker.server_identity, forwarding_state.source
-            ):
+            if _PARTY_HEADER_BITS >> message.header_id[index] & 1 and not self._may_assert(forwarding_state):
                 forwarding_state.header_changes().set_line_value(index, None)
         return policy
+
+    def _may_assert(self, forwarding: ForwardingState) -> bool:
+        source = forwarding.source
+        return not is_browser(source) and self._trusted.contains(forwarding.worker.server_identity, source)

@@ -19,6 +19,7 @@ from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.registrar.domains import normalize_domain
 from proxy.sip.address import Address, parse_address
+from proxy.sip.browsers import is_browser
 from proxy.sip.uri import parse_uri
 
 # IPv6 prefixes whose last 32 bits are an IPv4 address: mapped (RFC 4291) and NAT64 (RFC 6052).
@@ -88,7 +89,7 @@ class GatewayAndTrustedAddresses:
         """
         gateways = self.gateways
         if gateways is not None:
-            if source.host in gateways.index_by_source_address.hosts:
+            if source.host in gateways.index_by_source_address.hosts and not is_browser(source):
                 return True
             if source.tls_server_name and not gateways.configured_host_names.isdisjoint(
                 source.tls_server_name.split(b",")
