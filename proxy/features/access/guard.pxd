@@ -9,6 +9,8 @@ from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport find_byte
 from proxy.sip.message cimport Message
 
+cdef int EVENT
+
 cdef class AccessGuard(Feature):
     @cython.locals(message=Message, worker=WorkerContext)
     cpdef object on_in_dialog_request(self, ForwardingState forwarding_state, object policy)
@@ -19,6 +21,7 @@ cdef class AccessGuard(Feature):
         self, ForwardingState forwarding_state, Target target, Address address,
         bint is_from_dns) except -1
 
+cdef bint _has_mailbox_check(ForwardingState forwarding) except -1
 @cython.locals(index=Py_ssize_t)
 cdef bint _has_parameter_with_i(bytes uri) except -1
 @cython.locals(data=bytes, letter=int, index=int)

@@ -22,12 +22,14 @@ from proxy.features.access.branch_check import (
     is_table_enforced,
     prepare_branch_check,
 )
+from proxy.features.access.mailbox import check_mailbox_branch, is_about_mailbox, restore_mailbox
 from proxy.features.access.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.access.replaces import check_referenced_calls
 from proxy.features.auth.authentication import Authentication
 from proxy.features.topology_hiding.dialog_references import is_refer, may_reference_dialog
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
+from proxy.sip.header_ids import EVENT
 from proxy.sip.message import Message
 
 if not cython.compiled:
@@ -60,6 +62,8 @@ class AccessGuard(Feature):
         if is_refer(message):
             reject_refer_if_unauthorized(request, targets)
         if is_table_enforced(received.worker):
+            if is_about_mailbox(forwarding):
+                restore_mailbox(request)
             prepare_branch_check(request)
             if may_replace:
                 check_referenced_calls(request)
@@ -74,6 +78,10 @@ class AccessGuard(Feature):
             status = check_intercom_uri(forwarding_state, target, address)
             if status:
                 return status
+        if not forwarding_state.is_invite and _has_mailbox_check(forwarding_state):
+            status = check_mailbox_branch(forwarding_state, target, address)
+            if status:
+                return status
         return 0 if forwarding_state.command is None else check_branch(forwarding_state, target, address)
 
 
@@ -86,6 +94,13 @@ def _is_sender_hidden_from_policy(request: ProxyRequest) -> bool:
         return forwarding.dialog_id == PLACEHOLDER_DIALOG_ID
     sender = find_verified_sending_leg(forwarding)
     return sender is None or not sender.is_gateway()  # which includes any server that the policy has chosen
+
+
+def _has_mailbox_check(forwarding: ForwardingState) -> bool:
+    """Return True if a request belongs to an MWI subscription, and the server must keep that at its mailbox."""
+    if not forwarding.message.has(EVENT) or Authentication not in forwarding.worker.features:
+        return False
+    return is_about_mailbox(forwarding) and is_table_enforced(forwarding.worker)
 
 
 def _has_parameter_with_i(uri: bytes) -> bool:

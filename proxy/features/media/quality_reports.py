@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.tracker import DialogTracker
@@ -17,7 +17,6 @@ from proxy.features.blf.subscribe import event_package, requested_expires
 from proxy.features.media.quality import CallQualityStatsDict, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import decrypt_tag
 from proxy.features.topology_hiding.call_ids import internal_call_id
-from proxy.sip.message import Message
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -34,22 +33,34 @@ def accept_quality_report(request: ProxyRequest) -> bool:
         return False
     tracker = request.worker.dialog_tracker
     if tracker is not None:
-        _store_quality_report(tracker, request.worker.branch_and_route_signer, message)
+        _store_quality_report(tracker, request.forwarding)
     tag = request.worker.branch_and_route_signer.local_to_tag(message)
     lines = b"SIP-ETag: %b\r\nExpires: %d\r\n" % (tag, requested_expires(message))
     request.reply(200, headers=lines)
     return True
 
 
-def _store_quality_report(tracker: DialogTracker, signer: BranchAndRouteSigner, message: Message) -> None:
+def _store_quality_report(tracker: DialogTracker, forwarding: ForwardingState) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
+    signer, message = forwarding.worker.branch_and_route_signer, forwarding.message
     match, metrics = _DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
     if match is None or not metrics:
         return
     call_id = internal_call_id(signer, match[1])
     first_tag, second_tag = (decrypt_tag(signer, tag) for tag in match.groups()[1:])
     if (party := tracker.find_party_by_tags(call_id, first_tag, second_tag)) is not None:
-        party.dialog.update(_add_reported_quality, _uri_user_part(message.from_uri), metrics)
+        party.dialog.update(_add_reported_quality, _is_from_caller(forwarding, party.dialog), metrics)
+
+
+def _is_from_caller(forwarding: ForwardingState, record: Dialog) -> bool:
+    """Return True if a report comes from the caller of its call, whose From was anonymous if it withheld its number."""
+    if forwarding.authenticated_caller and record.account:
+        return forwarding.authenticated_caller == record.account
+    reporter = _uri_user_part(forwarding.message.from_uri)
+    if reporter in (_uri_user_part(record.from_uri), record.account.rpartition(b"@")[0] or None):
+        return True
+    is_direct = forwarding.message.via_count == 1  # behind an edge proxy, both parties have the same source
+    return is_direct and record.source.partition(b";")[0] == forwarding.source.hostport
 
 
 def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
@@ -63,7 +74,7 @@ def _parse_local_metrics(report: bytes) -> CallQualityStatsDict:
     return metrics
 
 
-def _add_reported_quality(record: Dialog, reporter: bytes, new_stats: CallQualityStatsDict) -> bool:
+def _add_reported_quality(record: Dialog, is_from_caller: bool, new_stats: CallQualityStatsDict) -> bool:
     """Store the metrics of a phone's voice quality report in the call's dialog record.
 
     They describe the audio that the reporting phone received, so they are stored under the party
@@ -71,7 +82,7 @@ def _add_reported_quality(record: Dialog, reporter: bytes, new_stats: CallQualit
     """
     if record.flags & FLAG_CDR_WRITE_STARTED:
         return False
-    party = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
+    party = "callee" if is_from_caller else "caller"
     record.media_stats = merge_quality_stats(record.media_stats, {party: new_stats})
     return True
 
