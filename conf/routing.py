@@ -37,10 +37,6 @@ async def route(request: sipherd.Request) -> None:
     if request.must_authenticate and not await request.authorize():
         return
 
-    # Accept identity headers only from trusted sources in the `address` table.
-    if request.has_identity and request.source_group is None:
-        request.remove_identity()
-
     if not for_us:  # from a local user to another domain
         request.headers.add("P-hint", "outbound")
         request.relay()

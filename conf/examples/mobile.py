@@ -31,9 +31,6 @@ async def route_to_phones(request: sipherd.Request) -> None:
     if not request.is_for_us:
         request.reply(403)
         return
-    request.remove_identity()
-    if not request.is_same_domain:
-        request.remove_auto_answer()
     result = await request.relay(request.lookup(), timeout=RING_SECONDS)
     if (await request.follow_redirect(result)).status not in CALLEE_UNREACHABLE_STATUS_CODES:
         return

@@ -85,8 +85,6 @@ async def route(request: sipherd.Request) -> None:
     elif user is None or method != "INVITE":  # the other domain could be the gateway, and only calls have a CDR
         request.reply(403, "Relay Forbidden")
     else:
-        if request.transferred_by:  # the user chose this server, which must not learn a withheld number
-            request.remove_identity()
         request.relay()  # a local user calls another domain
 
 
@@ -105,7 +103,7 @@ async def route_to_user(request: sipherd.Request, user: sipherd.User | None) -> 
     if request.method not in ("INVITE", "MESSAGE", "OPTIONS"):
         request.reply(405, headers={"Allow": "INVITE, ACK, CANCEL, BYE, MESSAGE, OPTIONS"})
         return
-    if not is_same_domain:
+    if not is_same_domain:  # also the gateway, which the server trusts
         request.remove_auto_answer()
     if not request.uri.user:
         request.reply(484)
@@ -152,7 +150,7 @@ async def ring_phones(request: sipherd.Request, phones: list[sipherd.Target]) ->
     if result.status in NO_ANSWER_STATUSES:
         reason = "user-busy" if result.status == 486 else "no-answer"
         request.headers.add("Diversion", f"<{request.original_uri}>;reason={reason}")
-        request.relay(voicemail_uri(request))
+        request.relay(voicemail_uri(request), authenticate=False)  # outside callers may leave messages too
 
 
 @sipherd.on_in_dialog()

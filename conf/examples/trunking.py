@@ -91,11 +91,9 @@ async def call_customer(
     if not request.join_profile("trunk", customer.aor, limit=terms.channels):
         request.reply(486, "Trunk Full")
         return
-    if not (payer and request.is_same_domain):
+    if not payer:  # the server trusts a carrier
         request.remove_auto_answer()
-    if request.is_anonymous:  # a carrier may leave a withheld number in From
-        request.change_from(name="Anonymous", uri="sip:anonymous@anonymous.invalid")
-    else:
+    if not request.is_anonymous:
         present(request, from_e164(to_e164(list_caller_numbers(request)[0], "digits"), terms.number_format))
     request.change_uri(user=number, host=customer.domain)
     request.values["called"] = from_e164(number, terms.number_format)

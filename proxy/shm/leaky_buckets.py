@@ -7,8 +7,6 @@ failures, and never blames the wrong key.
 
 from __future__ import annotations
 
-import secrets
-
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.hash_functions import fnv1a, mix64
@@ -30,9 +28,9 @@ class LeakyBuckets:
         self._seed = seed
 
     @staticmethod
-    def create(path: str | None, slot_count: int) -> LeakyBuckets:
-        """Create a table of empty buckets."""
-        arena, seed = layout.allocate_shared_file(path, _SLOTS_OFFSET + slot_count * _SLOT_BYTES), secrets.randbits(63)
+    def create(path: str | None, slot_count: int, seed: int = 0) -> LeakyBuckets:
+        """Create a table of empty buckets. A secret `seed` keeps a sender from choosing the key that it evicts."""
+        arena = layout.allocate_shared_file(path, _SLOTS_OFFSET + slot_count * _SLOT_BYTES)
         layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (slot_count,), seed=seed)
         return LeakyBuckets(arena, slot_count, seed)
 

@@ -31,13 +31,13 @@ SECOND_SITE, SHARED_NAT = "192.0.2.101", "198.51.100.200"
 LAYOUTS = ("udp", "tls", "shared NAT", "shared address", "two sites", "edge proxy", "shared realm")
 _SETTINGS = """
 [node]
+protected_mode = false
 domains = ["{ours}", "{theirs}"]
 [listen]
 udp = ["{host}:5060"]
 {tls}
 [auth]
 enabled = {has_auth}
-algorithms = ["MD5"]
 realm = "{realm}"
 [dialog]
 lamps_show_callers = true

@@ -221,10 +221,10 @@ def one_tenant(tmp_path, request):
     return Provider(tmp_path, ONE_TENANT_POLICY, "one tenant", settings=request.param)
 
 
-def test_policy_of_one_tenant_decides_on_initial_requests(one_tenant):
-    for sender in (one_tenant.stranger, one_tenant.ann):
-        assert sender.new_leg(one_tenant.bob.aor).send("NOTIFY", "Event: check-sync") == 200
-        assert sender.new_leg(one_tenant.bob.aor).send("SUBSCRIBE", "Event: presence") == 200
+def test_only_users_of_the_one_tenant_control_its_phones(one_tenant):
+    for sender, status in ((one_tenant.stranger, 403), (one_tenant.ann, 200)):
+        assert sender.new_leg(one_tenant.bob.aor).send("NOTIFY", "Event: check-sync") == status
+        assert sender.new_leg(one_tenant.bob.aor).send("SUBSCRIBE", "Event: presence") == status
 
 
 def test_server_that_the_policy_of_one_tenant_chose_controls_its_call(one_tenant):

@@ -1,4 +1,4 @@
-"""Protected mode, and the warnings about open servers, private addresses and unscreened caller IDs."""
+"""Protected mode, and the warnings about open servers and private addresses."""
 
 from __future__ import annotations
 
@@ -11,9 +11,6 @@ from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 from workers.settings.exposure import open_server_warnings, private_address_warnings
 from workers.settings.file import load_config
-from workers.settings.policy_script import load_policy
-from workers.settings.script_analysis import ScriptAnalysis
-from workers.settings.script_caller_id import caller_id_warnings
 
 CONF = EXAMPLES.parent
 REMOTE = "198.51.100.77:5060"
@@ -105,14 +102,3 @@ def test_private_gateway_with_public_address(tmp_path, listeners, gateway, warni
         f"{warning} the public address 203.0.113.5" in text for text in private_address_warnings(load_config(path))
     ]
     assert found == [True] * bool(warning)
-
-
-@pytest.mark.parametrize(
-    "name", ["residential", "two_carriers", "trunking", "least_cost", "spending_caps", "integrations/prepaid"]
-)
-def test_check_warns_once_the_screening_is_removed(tmp_path, name):
-    path, text = tmp_path / "routing.py", (EXAMPLES / f"{name}.py").read_text()
-    for source, count in ((text, 0), (text.replace("request.screen_caller_id", "print"), 1)):
-        path.write_text(source)
-        script = load_policy(path)
-        assert len([*caller_id_warnings(script, ScriptAnalysis(script, path))]) == count

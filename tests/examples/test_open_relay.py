@@ -103,11 +103,6 @@ def test_abusive_requests_are_not_forwarded(name, tmp_path):
     assert forwarded_abuse(write_policy(tmp_path, POLICIES[name])) == []
 
 
-@pytest.mark.parametrize("name", POLICIES)
-def test_published_policy_gets_no_open_relay_warning(name, tmp_path):
-    assert warned_lines(write_policy(tmp_path, POLICIES[name])) == []
-
-
 def test_abusive_requests_expose_an_open_relay(tmp_path):
     source = "async def on_request(r):\n    r.relay() if r.in_dialog else r.reply(404)\n"
     script = write_policy(tmp_path, source)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -157,7 +158,8 @@ def _create_wrong_password_buckets(context: TableSetupContext) -> LeakyBuckets |
     """Create the counts of wrong passwords; return None unless authentication is enabled."""
     if not context.config.auth.enabled:
         return None
-    return LeakyBuckets.create(context.delete_old_file_and_get_path(_WRONG_PASSWORDS_FILE), WRONG_PASSWORD_BUCKETS)
+    path = context.delete_old_file_and_get_path(_WRONG_PASSWORDS_FILE)
+    return LeakyBuckets.create(path, WRONG_PASSWORD_BUCKETS, secrets.randbits(63))
 
 
 def _nonce_table_matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:

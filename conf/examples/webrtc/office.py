@@ -19,8 +19,6 @@ async def call(request: sipherd.Request) -> None:
     if not await request.authorize():
         return
     request.screen_caller_id()
-    if not request.is_same_domain:
-        request.remove_auto_answer()
     request.anchor_media()  # every call, because any call may later be transferred to a browser
     number = request.uri.user
     if number in PARKING_SLOTS:

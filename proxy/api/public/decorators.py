@@ -134,7 +134,8 @@ def on_every_request(handler: Any = None, *, acks: bool = False) -> Any:
 
     This is the model of a Kamailio or OpenSIPS script, so `sipherd convert` uses it. The handler
     itself must add Record-Route, check `came_by_our_route` before it relays an in-dialog request,
-    reject preloaded routes and respond to OPTIONS. The server still handles CANCEL. A policy with
+    reject preloaded routes and respond to OPTIONS. It must also authenticate senders and screen caller
+    IDs, because `save` and the relay methods then do neither. The server still handles CANCEL. A policy with
     this handler can have no `on_request` or `on_in_dialog` handler.
 
     With `acks=True`, the handler runs for each retransmission of an ACK. By then the server has restored

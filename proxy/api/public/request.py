@@ -546,7 +546,8 @@ class Request(RequestEditor):
         """
         if not isinstance(by, User):
             raise TypeError("`by` must be a user from find_user() or authorize()")
-        if not may_relay(self._request, []):  # the user pays, but the caller must not pose as another user
+        # The user pays, but the caller must not pose as another user. An earlier relay has already decided that.
+        if self._request.fork is None and not may_relay(self._request, []):
             return _make_denied_result(self._request)
         user = encode_text(by.aor)
         awaitable = start_forward(self._request, encode_text(number), user, encode_text(reason), max_forwards)

@@ -203,11 +203,13 @@ class RequestEditor(RequestFields):
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
 
+        The server does so for all senders but gateways and trusted addresses.
+
         Returns:
             The number of lines that were removed.
 
         Example:
-            if not request.gateway:
+            if request.source_group == 2:
                 request.remove_identity()
         """
         return sum(self._request.forwarding.header_changes().remove(name) for name in IDENTITY_HEADERS)
@@ -246,11 +248,13 @@ class RequestEditor(RequestFields):
     def remove_auto_answer(self) -> int:
         """Remove the intercom hints that make a phone answer by itself.
 
+        With `[auth]`, the server does so for all senders but the callee's tenant, gateways and trusted addresses.
+
         Returns:
             The number of header lines that were changed or removed.
 
         Example:
-            if not request.is_same_domain:
+            if request.gateway:
                 request.remove_auto_answer()
         """
         return remove_auto_answer_headers(self._request.forwarding.header_changes())

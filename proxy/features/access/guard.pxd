@@ -3,6 +3,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.hooks cimport Feature
 from proxy.core.request cimport ServerRequest
+from proxy.features.access.tenants cimport has_several_tenants
 from proxy.features.topology_hiding.dialog_references cimport is_refer, may_reference_dialog
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address

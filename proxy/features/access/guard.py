@@ -25,6 +25,7 @@ from proxy.features.access.branch_check import (
 from proxy.features.access.mailbox import check_mailbox_branch, is_about_mailbox, restore_mailbox
 from proxy.features.access.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.access.replaces import check_referenced_calls
+from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.topology_hiding.dialog_references import is_refer, may_reference_dialog
 from proxy.registrar.lookup import Target
@@ -46,7 +47,7 @@ class AccessGuard(Feature):
             return partial(identify_refer_sender, policy)
         if len(forwarding_state.dialog_id) > 0 or not _may_be_command(message):
             return policy
-        if worker.features.get(Authentication) is None or not is_table_enforced(worker):
+        if worker.features.get(Authentication) is None or not has_several_tenants(worker.registrar.rules.domains):
             return policy
         return partial(identify_command_sender, policy)
 
@@ -61,14 +62,12 @@ class AccessGuard(Feature):
             return
         if is_refer(message):
             reject_refer_if_unauthorized(request, targets)
-        if is_table_enforced(received.worker):
-            if is_about_mailbox(forwarding):
-                restore_mailbox(request)
+        if _has_mailbox_check(forwarding):
+            restore_mailbox(request)
+        if _needs_check(request):
             prepare_branch_check(request)
-            if may_replace:
+            if may_replace and is_table_enforced(received.worker):
                 check_referenced_calls(request)
-        elif _is_sender_hidden_from_policy(request):
-            prepare_branch_check(request)
 
     def check_destination(
         self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
@@ -85,11 +84,13 @@ class AccessGuard(Feature):
         return 0 if forwarding_state.command is None else check_branch(forwarding_state, target, address)
 
 
-def _is_sender_hidden_from_policy(request: ProxyRequest) -> bool:
-    """Return True for the requests on which the policy cannot decide, because it does not see their sender."""
+def _needs_check(request: ProxyRequest) -> bool:
+    """Return False if the policy decides on a request, or if it comes from a server that the policy has chosen."""
     forwarding = request.forwarding
+    if has_several_tenants(request.worker.registrar.rules.domains):
+        return True
     if not request.in_dialog:
-        return request.forwarded_by is not None
+        return request.forwarded_by is not None or is_table_enforced(request.worker)
     if request.method == "REFER" or not forwarding.dialog_id:  # refer.py leaves a REFER of a peer's call to the peer
         return forwarding.dialog_id == PLACEHOLDER_DIALOG_ID
     sender = find_verified_sending_leg(forwarding)

@@ -14,6 +14,7 @@ cpdef bint may_save(ProxyRequest request) except -1
 cpdef bint may_relay(ProxyRequest request, list targets) except -1
 @cython.locals(trusted=GatewayAndTrustedAddresses, source=Address)
 cpdef bint is_trusted_sender(ForwardingState forwarding) except -1
+cdef bint _poses_as_user(ProxyRequest request) except -1
 @cython.locals(uri=Uri)
 cdef bint _is_emergency_call(ProxyRequest request) except -1
 @cython.locals(target=Target)

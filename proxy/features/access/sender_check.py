@@ -12,6 +12,7 @@ from typing import Final
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import PolicyRestarted
+from proxy.features.access.commands import list_event_packages
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
@@ -52,7 +53,7 @@ def may_relay(request: ProxyRequest, targets: list[Target] | None) -> bool:
         return True
     if is_trusted_sender(forwarding) or _is_emergency_call(request):
         return True
-    if targets is not None and not needs_authentication(request) and _are_open_to_anyone(forwarding, targets):
+    if targets is not None and not _poses_as_user(request) and _are_open_to_anyone(forwarding, targets):
         return True
     return _require_authentication(request)
 
@@ -66,6 +67,13 @@ def is_trusted_sender(forwarding: ForwardingState) -> bool:
     return forwarding.message.via_count > 1 and (source.host, source.port) in (
         forwarding.worker.server_identity.local_host_ports
     )
+
+
+def _poses_as_user(request: ProxyRequest) -> bool:
+    """Return True if the sender claims to be a local user. The From of a voicemail server's MWI is no such claim."""
+    if not needs_authentication(request):
+        return False
+    return request.method != "NOTIFY" or list_event_packages(request.message) != {b"message-summary"}
 
 
 def _is_emergency_call(request: ProxyRequest) -> bool:
@@ -93,6 +101,8 @@ def _is_named_service(forwarding: ForwardingState, target_uri: bytes) -> bool:
 
 def _require_authentication(request: ProxyRequest) -> bool:
     """Have the sender authenticated. Return False if it is too late for a challenge, as after a phone has rung."""
+    if request.has_unawaited_authorize:
+        raise request.make_missing_await_error()
     if request.final_status >= 300 or request.dropped:
         return False
     if request.fork is None and request.final_status == 0:

@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.constants import SIP_PORT
+from proxy.core.privacy import is_trusted_address
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.features.auth.anonymous import parse_first_hop
-from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.causes import TOO_MANY_WRONG_PASSWORDS
 from proxy.limits.source_keys import format_source_key, source_key_from_sockaddr
 from proxy.registrar.lookup import lookup
@@ -91,7 +91,7 @@ class PasswordThrottle:
 def _find_client(request: ServerRequest) -> tuple[bytes, int]:
     """Return the client's IPv4 address or IPv6 /64, and its port. A trusted proxy has put them into Via."""
     source = request.source
-    if request.message.via_count > 1 and _is_from_trusted_address(request):
+    if request.message.via_count > 1 and is_trusted_address(request.worker, request.source):
         via = parse_via(request.message.values(VIA)[1])
         try:
             source = parse_address(via.received or via.host, via.rport if via.rport > 0 else via.port)
@@ -102,13 +102,9 @@ def _find_client(request: ServerRequest) -> tuple[bytes, int]:
     return source.host, source.port
 
 
-def _is_from_trusted_address(request: ServerRequest) -> bool:
-    return request.worker.features[GatewayAndTrustedAddresses].is_trusted_source(request.source)
-
-
 def _list_buckets(request: ServerRequest, user: User) -> list[tuple[bytes, Limit]]:
     """Return the keys and limits that a request counts against. There are none for a gateway's own requests."""
-    if request.message.via_count == 1 and _is_from_trusted_address(request):
+    if request.message.via_count == 1 and is_trusted_address(request.worker, request.source):
         return []
     host, port = _find_client(request)
     # Emergency calls have their own buckets, so that no other request can delay one.

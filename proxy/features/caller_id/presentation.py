@@ -27,6 +27,7 @@ from proxy.features.caller_id.screening import (
     request_identity_privacy,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.features.topology_hiding.dialog_references import list_reference_headers
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT, FROM, ORGANIZATION, P_ASSERTED_IDENTITY, SUBJECT, USER_AGENT
@@ -130,8 +131,10 @@ def _hide_number(request: ProxyRequest, targets: list[Target], is_default_target
     forwarding, message = request.forwarding, request.message
     numbers = _list_caller_numbers(forwarding)
     names = list(PRIVATE_HEADERS)
+    references = list_reference_headers(message)  # they name calls that the callee knows
     for index in range(message.header_count):
-        if message.header_id[index] in _FREE_TEXT_HEADERS and _contains_any(message.value(index), numbers):
+        is_free_text = message.header_id[index] in _FREE_TEXT_HEADERS and index not in references
+        if is_free_text and _contains_any(message.value(index), numbers):
             names.append(message.data[message.name_start[index] : message.value_start[index]].rstrip(b": \t\r\n"))
     for name in names if is_default_target else ():
         forwarding.header_changes().remove(name)

@@ -26,6 +26,7 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(trusted: str, status: i
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=WITHHELD_IDENTITY)
     assert invite.header("P-Asserted-Identity") is None
+    *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)  # its topology is not hidden
     if crashes:
         gateways = kit.world.worker.features.get(Gateways)
         kit.world.start_worker()
@@ -71,6 +72,7 @@ def test_on_reply_does_not_leak_withheld_identity(tmp_path: Path, work: str, see
 def test_privacy_applies_to_in_dialog_requests(trusted: bool, privacy: str, is_disclosed: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    kit.add_address(1, "198.51.100.50")
     if trusted:
         kit.add_address(1, "192.0.2.2")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)

@@ -11,6 +11,7 @@ from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, Te
 
 from proxy.constants import WS
 from proxy.limits.counters import CONNECTIONS_CLOSED_FOR_BAD_SIP
+from proxy.sip.browsers import is_browser
 from tests.support.streams.loop_harness import REQUEST, RESPONSE, Harness, from_ring, harness
 from workers.streams.websocket_upgrade import WebSocketUpgrade
 
@@ -51,6 +52,17 @@ def test_request_and_response_over_websocket() -> None:
         browser.send(b"\r\n\r\n")
         assert [event.data for event in browser.events()] == ["\r\n"]
         browser.socket.close()
+
+
+@pytest.mark.parametrize("origin", [b"Origin: https://any.test\r\n", b""])
+def test_connection_with_an_origin_is_marked_as_a_browsers(origin: bytes) -> None:
+    with harness(transport=WS) as server:
+        client, request = server.connect(), REQUEST % (1, 1)
+        frame = b"\x81\xfe" + len(request).to_bytes(2, "big") + bytes(4) + request  # masked with zeros
+        client.sendall(HANDSHAKE + origin + b"\r\n" + frame)
+        server.run_iterations()
+        assert is_browser(from_ring(server.workers.messages[0][0])) == bool(origin)
+        client.close()
 
 
 def test_idle_websocket_is_pinged() -> None:

@@ -242,7 +242,8 @@ def test_exception_in_a_library_is_logged_with_the_policys_line(tmp_path):
 def test_missing_await_fails_the_request(tmp_path, call):
     body = f"if request.{call}:\n    request.relay(request.lookup())"
     kit = kit_for(tmp_path, invite_handler(body), users={}, gateways=CARRIERS)
-    assert [datagram.message.status for datagram in kit.request("INVITE", BOB)] == [500]
+    kit.add_address(1, "192.0.2.9")
+    assert [datagram.message.status for datagram in kit.request("INVITE", BOB, source="192.0.2.9:5060")] == [500]
     assert call.partition("(")[0] in logged(kit, "policy failed")[0]["error"]
 
 

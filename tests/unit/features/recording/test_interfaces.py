@@ -16,7 +16,9 @@ from workers.settings.script_lint import script_config_warnings
 SDP_TYPE = {"Content-Type": "application/sdp"}
 EXAMPLE = read_code_blocks("python", "recording.md")[0]
 POLICY = EXAMPLE.replace("await request.authorize()", "request.from_uri")
-POLICY = POLICY.replace("user.domain", "user.host")
+POLICY = POLICY.replace("user.domain", "user.host").replace(
+    "request.lookup())", "request.lookup(), authenticate=False)"
+)
 (INFO_HANDLER,) = (each for each in read_code_blocks("python", "recording.md") if "on_in_dialog" in each)
 
 

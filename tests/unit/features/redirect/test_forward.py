@@ -9,6 +9,7 @@ from tests.support.features.stir_shaken import CALLEE, CALLER, MOBILE, claims_of
 from tests.support.features.takeover_node import BOB, NORTH, VOICEMAIL, Node, summary
 from workers.testing.policy_kit import PolicyKit
 
+OUTSIDER = "sip:carol@elsewhere.example"
 POLICY = """
 import pydantic
 import sipherd
@@ -78,7 +79,7 @@ def results(kit: PolicyKit) -> list[int]:
 )
 def test_refusal_is_the_result_and_the_caller_gets_480(node, refuse, status):
     refuse(node)
-    sent = node.request("INVITE", "sip:bob@example.com", headers={"X-No-Voicemail": "1"})
+    sent = node.request("INVITE", "sip:bob@example.com", caller=OUTSIDER, headers={"X-No-Voicemail": "1"})
     assert ([each.line for each in sent][-1:], results(node)) == (["480 Temporarily Unavailable"], [status])
 
 
@@ -102,7 +103,7 @@ def test_number_cannot_name_a_host_or_a_header(node):
         ("INVITE", 'await request.forward("", by=user)', "ValueError"),
         ("INVITE", 'await request.forward("1", by=user, reason="a;b")', "ValueError"),
         ("MESSAGE", 'await request.forward("1", by=user)', "ValueError"),
-        ("INVITE", 'request.relay("sip:192.0.2.9"); await request.forward("1", by=user)', "RuntimeError"),
+        ("INVITE", 'request.relay("sip:echo@192.0.2.9"); await request.forward("1", by=user)', "RuntimeError"),
         ("INVITE", 'request.forward("1", by=user); request.reply(486)', "await"),
     ],
 )
@@ -110,7 +111,7 @@ def test_misuse_is_reported(tmp_path, method, steps, error):
     handler = f"async def call(request):\n    user = await request.find_user('bob')\n    {steps}\n"
     (tmp_path / "routing.py").write_text(f"import sipherd\n@sipherd.on_request()\n{handler}")
     kit = PolicyKit(tmp_path / "routing.py", users={"bob": "secret"}, profiles=[])
-    assert "500" in summary(kit.request(method, "sip:bob@example.com"))
+    assert "500" in summary(kit.request(method, "sip:bob@example.com", caller=OUTSIDER))
     assert error in kit.log[0]
 
 
@@ -123,7 +124,7 @@ def test_number_of_attempts_is_limited(tmp_path):
     """
     (tmp_path / "routing.py").write_text(f"import sipherd\n@sipherd.on_request()\nasync def call(request):{steps}")
     kit = PolicyKit(tmp_path / "routing.py", users={"bob": "secret"}, profiles=[])
-    kit.request("INVITE", "sip:bob@example.com")
+    kit.request("INVITE", "sip:bob@example.com", caller=OUTSIDER)
     assert results(kit) == [404] * 20 + [480] * 2
 
 

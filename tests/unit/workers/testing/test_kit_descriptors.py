@@ -39,7 +39,7 @@ def test_kit_with_a_ringing_call_holds_no_descriptor(tmp_path):
 
     def ring():
         kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"alice": "secret"}, gateways=trunk)
-        assert kit.request("INVITE", "sip:+4930123@example.com")[-1].line.startswith("INVITE")
+        assert kit.request("INVITE", "sip:+4930123@example.com", password="secret")[-1].line.startswith("INVITE")
         return kit
 
     ring()  # the first one may import modules that open files
