@@ -133,8 +133,6 @@ async def route(request: sipherd.Request, caller: sipherd.User | None) -> None:
 async def call_user(request: sipherd.Request, callee: sipherd.User) -> None:
     """Ring a user's phones, or forward the call as the user's settings say. Voicemail takes what is left."""
     settings: Service = callee.settings
-    if request.is_anonymous:  # a carrier may leave a withheld number in From
-        request.change_from(name="Anonymous", uri="sip:anonymous@anonymous.invalid")
     if request.method == "MESSAGE" or may_be_emergency_callback(request, callee):
         await request.relay(await request.lookup_number())
         return

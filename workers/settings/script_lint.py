@@ -32,7 +32,6 @@ from workers.settings.script_analysis import (
     ScriptAnalysis,
 )
 from workers.settings.script_blocking import task_warnings
-from workers.settings.script_caller_id import caller_id_warnings
 from workers.settings.script_destinations import unprotected_server_warnings
 from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
@@ -395,16 +394,12 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
     risk = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
         "if `request.came_by_our_route` is true"
-        if analysis.are_handlers_found_by_name
-        else "forwards any sender's request to the host in its Request-URI. Authenticate the "
-        "sender first, or pass targets"
     )
     yield from task_warnings(analysis)
     yield from header_order_warnings(analysis.sources[0].tree, path)
     for call in find_open_relays(analysis):
         location = f"{analysis.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {risk}"
-    yield from caller_id_warnings(script, analysis)
     yield from unprotected_server_warnings(analysis.sources[0].tree, config)
     yield from _find_missed_events(script, config)
     called_names = {

@@ -119,7 +119,7 @@ class Simulation:
             config, node_policy = setup.adapt_to_habits(config, policy) if scenario.habits else (config, policy)
             settings = tomllib.loads(config)
             if not scenario.has_service:
-                del settings["tables"], settings["flood"], settings["dialog"]["cdr_variables"]
+                del settings["tables"], settings["dialog"]["cdr_variables"]
             settings["workers"] = {"udp": scenario.workers}
             if scenario.has_witness and not scenario.is_anycast:
                 settings["cluster"]["witness"] = "redis://192.0.2.3"
