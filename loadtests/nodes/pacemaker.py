@@ -95,5 +95,5 @@ def build_resources(binary: Path, moves_sipherd: bool) -> str:
         assert shipped in text, shipped
         text = text.replace(shipped, replacement)
     if moves_sipherd:
-        text = text.replace("property stonith-enabled=false\nrsc_defaults", _FENCING)
+        text = text.replace("property stonith-enabled=true\nrsc_defaults", _FENCING)
     return text
