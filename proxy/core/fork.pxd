@@ -63,7 +63,8 @@ cdef class Fork(ResponseContext):
         datagram=bytes, attempt=int, denied=int, call="unsigned int",
     )
     cpdef send_branch(self, Branch branch, double now)
-    cdef bint _try_tcp_first(self, Branch branch, Address address, double now) except *
+    @cython.locals(client=Transaction, address=Address)
+    cdef Address _find_tcp_fallback(self, Branch branch)
     @cython.locals(status=int, client=Transaction, observer=DialogObserver)
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)

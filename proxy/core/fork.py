@@ -37,6 +37,7 @@ from proxy.core.next_hop.reconnecting_phones import LastMessage, send_last_messa
 from proxy.core.privacy import edits_to_remove_asserted_identity, has_privacy_header
 from proxy.core.response_context import ResponseContext
 from proxy.core.rewritten_routes import restore_record_route
+from proxy.core.ringing_timeout import FixedContactRingingTimer
 from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_BRANCHES, MAX_DATAGRAM_BYTES, MAX_HEADER_LINES, MAX_RESOLVED_TARGETS
@@ -305,12 +306,6 @@ class Fork(ResponseContext):
         if not datagram:
             self.close_branch(branch, 513, None, now)
             return
-        tcp_selector = worker.tcp_selector_for_large_requests
-        if tcp_selector is not None and len(datagram) > tcp_selector.max_udp_bytes:
-            if branch.resolved_address_index == 1 and branch.resolved_addresses[0].transport != address.transport:
-                tcp_selector.mark_tcp_unavailable(address, now)
-            elif branch.resolved_address_index == 0 and self._try_tcp_first(branch, address, now):
-                return
         branch.state = CALLING
         method = forwarding.message.method
         # topology hiding may change the Call-ID
@@ -332,6 +327,8 @@ class Fork(ResponseContext):
         if self.is_invite:
             branch.timer_c_deadline = now + worker.timer_c_s
             branch.schedule_timer_c(worker, now)
+            if branch.target.is_fixed_contact and branch.target.fallback_outbound_flow is not None:
+                FixedContactRingingTimer(self, branch, now)
         if self.response_timeout_s > 0:
             self.start_response_timer(branch, self.response_timeout_s, now)
         elif self.is_invite and branch.target.response_timeout_s > 0:
@@ -339,23 +336,28 @@ class Fork(ResponseContext):
         elif (
             branch.resolved_address_index + 1 < len(branch.resolved_addresses)
             or branch.target.fallback_outbound_flow is not None
+            or (worker.tcp_selector_for_large_requests is not None and self._find_tcp_fallback(branch) is not None)
         ):
             self.start_response_timer(branch, worker.dns_failover_timeout_s, now)
 
-    def _try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
-        """Send a request that is large for UDP over TCP first, with UDP as the fallback.
+    def _find_tcp_fallback(self, branch: Branch) -> Address | None:
+        """Return the TCP address to try if a branch gets no response because it is too large for UDP, or None."""
+        selector, client = self.worker.tcp_selector_for_large_requests, branch.client_transaction
+        if selector is None or client is None or len(client.datagram) <= selector.max_udp_bytes:
+            return None
+        address = selector.find_tcp_address(self.forwarding.message, branch.target, client.address)
+        return None if address in branch.resolved_addresses else address
 
-        Return False, without sending anything, if TCP is not to be tried for this destination.
-        """
-        large_requests = self.worker.tcp_selector_for_large_requests
-        assert large_requests is not None
-        tcp_address = large_requests.tcp_address_if_large(self.forwarding.message, branch.target, address, now)
-        if tcp_address is None:
-            return False
-        branch.resolved_addresses = (tcp_address, *(branch.resolved_addresses or (address,)))
-        branch.address_without_dns_lookup = None
-        self.send_branch(branch, now)
-        return True
+    def _add_tcp_fallback(self, branch: Branch) -> None:
+        """Make TCP the next address of a branch that has had no response, if its request is large."""
+        tcp_address = self._find_tcp_fallback(branch)
+        if tcp_address is None or branch.destination is None:
+            return
+        addresses, next_index = branch.resolved_addresses or (branch.destination,), branch.resolved_address_index + 1
+        later = addresses[next_index:]
+        if not later and self.response_timeout_s <= 0:
+            later = (branch.destination,)  # a small request would have been retransmitted for 64*T1
+        branch.resolved_addresses = (*addresses[:next_index], tcp_address, *later)
 
     # -- responses --------------------------------------------------------------------------
 
@@ -752,6 +754,8 @@ class Fork(ResponseContext):
         if self.final_status or self._end_if_other_worker_has_call(now):
             return
         may_fail_over = not branch.is_failover_stopped  # no CANCEL or 6xx has arrived meanwhile
+        if may_fail_over and branch.state == CALLING:
+            self._add_tcp_fallback(branch)
         has_next_address = branch.state == CALLING and branch.resolved_address_index + 1 < len(
             branch.resolved_addresses
         )

@@ -266,6 +266,6 @@ def target_for_fixed_contact(uri: bytes, aor: bytes, response_timeout_s: float) 
     return target
 
 
-def link_spare_contact(target: Target, spare: Target) -> None:
+def link_spare_contact(target: Target, spare: Target | None) -> None:
     """Make `spare` the failover target of the fixed contact `target`."""
     target.fallback_outbound_flow = spare

@@ -1,4 +1,4 @@
-"""Large requests are sent over TCP, with fallback to UDP for carriers without TCP."""
+"""Large requests are sent over UDP, and over TCP only if that gets no response."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def first_bytes(listener: socket.socket) -> ReceivedSipMessage:
         return ReceivedSipMessage(connection.recv(65_535))
 
 
-def test_large_request_is_sent_over_tcp(server):
+def test_large_request_without_a_response_is_sent_over_tcp(server):
     port = find_free_port()
     with socket.create_server(("127.0.0.1", port)) as carrier, Phone("large", (server.host, server.port)) as caller:
         caller.send(caller.build_invite(f"sip:1@127.0.0.1:{port}", LONG_HEADER))
@@ -42,13 +42,13 @@ def test_large_request_is_sent_over_tcp(server):
         assert data.get("Via").startswith("SIP/2.0/TCP")
 
 
-def test_request_within_size_limit_stays_on_udp(server):
+def test_large_request_with_a_response_stays_on_udp(server):
     with (
         Phone("carrier", (server.host, server.port)) as carrier,
         socket.create_server(carrier.sock.getsockname()) as listener,
         Phone("caller", (server.host, server.port)) as caller,
     ):
-        invite = caller.build_invite(f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000))
+        invite = caller.build_invite(f"sip:1@{carrier.address}", LONG_HEADER)
         caller.send(invite)
         carrier.respond(carrier.expect(method="INVITE"), 486, "Busy Here")
         assert caller.expect(486, "INVITE")
@@ -57,7 +57,7 @@ def test_request_within_size_limit_stays_on_udp(server):
             listener.accept()
 
 
-def test_large_request_falls_back_to_udp_without_tcp(server):
+def test_large_request_reaches_a_carrier_without_tcp(server):
     with Phone("carrier", (server.host, server.port)) as carrier, Phone("caller", (server.host, server.port)) as caller:
         port = carrier.sock.getsockname()[1]
         for headers, params in ((LONG_HEADER, ""), (LONG_HEADER, ";transport=udp"), ("", "")):

@@ -215,9 +215,10 @@ class GatewaySetSettings(SettingsSection):
     silence: Annotated[Seconds, Field(ge=0.1, le=32)] = 4.0
     """Response timeout: fail over to the next gateway if no response arrives within this time."""
 
-    ringing_within: Annotated[Seconds, Field(ge=0, le=180)] = 0.0
-    """Post-dial delay limit: fail over if the call is not ringing within this time. It does not
-    apply to a call that rings, nor to the last gateway with free capacity. 0: no limit.
+    ringing_within: Annotated[Seconds, Field(ge=0, le=180)] = 20.0
+    """Post-dial delay limit: fail over if the call is not ringing within this time, or an emergency call within 10
+    seconds. It does not apply to the last gateway with free capacity. If no other gateway takes the call, the slow one
+    is tried again without a limit. 0: no limit.
     """
 
     next_after_183: StrictBool = False

@@ -107,8 +107,8 @@ class StreamSettings(SettingsSection):
     """Time after which an idle connection is closed, unless it carries a registration or a call."""
 
     udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingUnitAnnotation("bytes")] = 1_300
-    """Requests to a carrier that exceed this size are tried over TCP first; see
-    docs/transports.md#transport-selection. 0: use UDP for any size.
+    """Requests to a carrier that exceed this size are retried over TCP if UDP gets no response; see
+    docs/transports.md#transport-selection. 0: use only UDP.
     """
 
     unsent_bytes: Annotated[SizeInBytes, Field(ge=65_536, le=1 << 26)] = 1 << 18

@@ -21,7 +21,7 @@ test, unless their CDR is wrong. "harmed" lists every call that went wrong with 
 "silence_by_fault" counts the calls that were silent for more than half a second.
 
 The parties' INVITEs are as large as those of a real PBX, and the carriers also listen on TCP. --carriers
-says how the nodes reach them: as in the tutorial, over tcp, or by-size (TCP above 1,300 bytes).
+says how the nodes reach them: as in the tutorial, or over tcp.
 
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
@@ -161,7 +161,7 @@ def main() -> int:
         relays=("shared", "the rtpengines that a node uses: shared (both), local (its own) or none"),
         seed=1,
     )
-    parser.add_argument("--carriers", choices=("tutorial", "tcp", "by-size"), default="tutorial", help="see above")
+    parser.add_argument("--carriers", choices=("tutorial", "tcp"), default="tutorial", help="see above")
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
     parser.add_argument("--witness", action="store_true", help="add a Redis server as the witness; needs --keepalived")
     parser.add_argument("--first", type=Path, help="compiled source tree of the version that both nodes start with")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import tomllib
+import re
 from pathlib import Path
 from typing import Final
 
@@ -60,6 +60,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     replicated. `is_anycast` selects anycast instead of active/standby.
     """
     server, cluster = read_code_blocks("toml")
+    server = re.sub(r"\[streams\]\n(.+\n)+\n", "", server)
     dialog = f'cdr_file = "{directory / CDR_FILE}"\n'
     dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
@@ -72,7 +73,6 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
         server,
         ("id = 1", f"id = {node}"),
         (r"tcp = .*\ntls = .*\n\n\[tls\]\n.*\n.*\n", ""),
-        (r"\[streams\]\n(.+\n)+\n", ""),
         (NODE_IPS[1], VIRTUAL_IP),
         ("/var/lib/sipherd", str(directory / "var")),
         ("cdr_file = .*\n", ""),
@@ -88,13 +88,12 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
 def add_tcp(config: str, carrier_transport: str) -> str:
     """Add a TCP listener to a configuration from `build_config`.
 
-    The carriers are reached as in the "tutorial", over "tcp", or "by-size" as without `[streams] udp_bytes`.
+    The carriers are reached as in the "tutorial", or over "tcp".
     """
     config = replace_patterns(config, (r"(?m)^udp( = \[.*\n)", r"\g<0>tcp\1"))
     if carrier_transport == "tcp":
         return replace_patterns(config, (r'(uri = "sip:[\d.]+)"', r'\1;transport=tcp"'))
-    udp_bytes = tomllib.loads(read_code_blocks("toml")[0])["streams"]["udp_bytes"]
-    return config + f"[streams]\nudp_bytes = {udp_bytes}\n" * (carrier_transport == "tutorial")
+    return config
 
 
 def add_users(database_url: str, count: int, has_service: bool = False) -> None:

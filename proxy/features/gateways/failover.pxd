@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.async_operations cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation, rounded_timeout_s
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.relay_future cimport RelayFuture
@@ -19,8 +19,21 @@ from proxy.gateways.health cimport postpone_next_probe_call
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
+from proxy.transaction.timers cimport TimerOwner
 
 cdef int STATUS_UNAVAILABLE
+
+cdef class GatewayFailover
+
+cdef class PostDialDelayTimer(TimerOwner):
+    cdef GatewayFailover failover
+    cdef Branch branch
+    cdef double timeout_s
+    cdef bint has_expired
+    @cython.locals(sent_ms="long long")
+    cdef start(self, GatewayFailover failover, Fork fork, double timeout_s)
+    @cython.locals(failover=GatewayFailover, fork=Fork, branch=Branch, timed_branch=Branch, target=Target)
+    cpdef on_timer(self, int timer, double now)
 
 @cython.final
 cdef class GatewayResult:
@@ -36,7 +49,7 @@ cdef class GatewayFailover:
     cdef long long max_attempts
     cdef int first_branch_index
     cdef object failover_statuses, ring_timeout, response_timeout, gateway_set, hash_key
-    cdef object post_dial_delay_timer
+    cdef PostDialDelayTimer post_dial_delay_timer
     cdef object result_converter
     cdef str load_balancer_resource
     cdef bytes policy_key
@@ -48,7 +61,8 @@ cdef class GatewayFailover:
     cdef GatewaySelector selector
     cdef Fork fork
     cdef RelayFuture pending_relay_future
-    cdef Gateway gateway
+    cdef Gateway gateway, slow_gateway
+    cdef bint has_retried_slow_gateway
     cdef double started_at
     cdef TrunkAuthentication trunk_auth
     cdef init_failover(
@@ -60,6 +74,10 @@ cdef class GatewayFailover:
     cdef _create_gateway_selector(self)
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
     cdef AsyncOperation try_next_gateway(self)
+    cdef bint _is_at_attempt_limit(self) except -1
+    @cython.locals(timeout_s=double, timer=PostDialDelayTimer)
+    cdef _start_post_dial_delay_timer(self, Fork fork)
+    cdef AsyncOperation _continue_after_failure(self, Gateway gateway, Branch branch, bint is_final)
     @cython.locals(wall_ms="long long", gateway=Gateway)
     cdef Gateway _select_gateway(self)
     @cython.locals(request=ProxyRequest, members=GatewaySet, gateway=Gateway)
@@ -71,7 +89,7 @@ cdef class GatewayFailover:
     @cython.locals(request=ProxyRequest, outcome=RelayFuture, fork=Fork)
     cdef AsyncOperation _send(self, Target target)
     @cython.locals(outcome=RelayFuture, fork=Fork, gateway=Gateway, result=GatewayResult,
-                   target=Target, branch=Branch, is_rejected=bint, may_fail_over=bint)
+                   target=Target, branch=Branch, is_rejected=bint)
     cdef AsyncOperation on_attempt_or_quota_wait_finished(self)
     @cython.locals(accepting_gateway=Gateway, index=Py_ssize_t)
     cdef _on_accepted(self, Fork fork, Gateway current_gateway)

@@ -1,7 +1,8 @@
 """Gateway routing with failover: `relay_to` tries a set's gateways until one accepts.
 
-The next gateway is tried only after no response, or after 408, 500, 502, 503 or 504. A call that
-has rung or been cancelled does not fail over, nor does one that a gateway has authenticated (backend_auth.py).
+The next gateway is tried after no response, no ringing, or 408, 500, 502, 503 or 504; for an emergency call, after any
+rejection. A call that has rung or been cancelled does not fail over, nor does one that a gateway has authenticated
+(backend_auth.py). A gateway that was given up for its post-dial delay is tried again if no other takes the call.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.async_operations import AsyncOperation, rounded_timeout_s
-from proxy.core.branch import DEFAULT_FAILOVER_STATUSES, Branch
+from proxy.core.branch import CHALLENGE_STATUSES, DEFAULT_FAILOVER_STATUSES, Branch
 from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
+from proxy.core.ringing_timeout import EMERGENCY_RINGING_TIMEOUT_S
 from proxy.dialog.billing.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import follows_registrations, has_user_affinity, sender_username
 from proxy.features.gateways.backend_auth import on_backend_failure
@@ -53,41 +55,46 @@ STATUS_NO_SUCH_DIALOG = 481
 # Time to wait for unused channel quota from other nodes. Shorter than the delay before 100 Trying,
 # so the caller still retransmits its INVITE if this worker crashes meanwhile.
 CHANNEL_QUOTA_WAIT_S = 0.1
+_MIN_WAIT_AFTER_TAKEOVER_S = 2.0  # the 180 may have gone to the failed node, and the gateway has yet to repeat it
+_CALLEE_REJECTIONS = (486, 600, 603)  # any other gateway would get the same response
 
 
 class PostDialDelayTimer(TimerOwner):
-    """Timer that fails over when a gateway does not ring in time and another one is available."""
+    """Timer that fails over when a gateway does not ring in time and another one is available.
 
-    def __init__(self, fork: Fork, timeout_s: float, has_other_gateway: Callable[[], bool]) -> None:
-        self.fork = fork
-        self.target = fork.branches[-1].target
-        self.timeout_s = timeout_s
-        self.has_other_gateway: Callable[[], bool] | None = has_other_gateway
-        self.has_expired = False
-        sent_ms = fork.branches[-1].sent_at_ms  # in the past if the call was taken over
-        elapsed_s = max(fork.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
-        self._start_timer(fork.worker.now, elapsed_s)
+    A timer cannot be cancelled, so `failover` is cleared when the attempt ends, which frees the request.
+    """
 
-    def _start_timer(self, now: float, elapsed_s: int = 0) -> None:
-        """Start the ringing timeout for the gateway's current address."""
-        self.branch = _branches_to(self.fork, self.target)[-1]
-        self.fork.worker.transaction_layer.timers.start(now, rounded_timeout_s(self.timeout_s - elapsed_s), self, 0)
+    def start(self, failover: GatewayFailover, fork: Fork, timeout_s: float) -> None:
+        """Start the timer for the fork's latest branch. It replaces `__init__`, whose arguments are slower to pass."""
+        self.failover: GatewayFailover | None = failover
+        self.branch: Branch | None = fork.branches[-1]
+        self.timeout_s, self.has_expired = timeout_s, False
+        sent_ms = self.branch.sent_at_ms  # in the past if the call was taken over
+        if sent_ms and fork.worker.wall_ms - sent_ms >= 1_000:
+            remaining_s = timeout_s - (fork.worker.wall_ms - sent_ms) // 1_000
+            timeout_s = max(remaining_s, min(timeout_s, _MIN_WAIT_AFTER_TAKEOVER_S))
+        fork.worker.transaction_layer.timers.start(fork.worker.now, rounded_timeout_s(timeout_s), self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Time out the current branch, so that the next gateway is tried. Leave the branch alone if
         it is ringing or has a final response, or if no other gateway is available.
         """
-        branch = _branches_to(self.fork, self.target)[-1]
+        failover, timed_branch = self.failover, self.branch
+        if failover is None or failover.fork is None or timed_branch is None:
+            return
+        fork, target = failover.fork, timed_branch.target
+        branch = _branches_to(fork, target)[-1]
         is_waiting = not (branch.state == FINAL_RESPONSE_RECEIVED or branch.is_timed_out or branch.ringing_since)
-        if branch is self.branch and is_waiting and self.has_other_gateway and self.has_other_gateway():
+        if branch is timed_branch and is_waiting and failover.has_other_gateway():
             self.has_expired = True
-            self.fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
-        # the branch has moved on to the next address
-        if _branches_to(self.fork, self.target)[-1] is not self.branch:
-            self.has_expired = False
-            self._start_timer(now)
+            fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
+        branch = _branches_to(fork, target)[-1]
+        if self.failover is not None and branch is not timed_branch:  # it has moved on to the next address
+            self.branch, self.has_expired = branch, False
+            fork.worker.transaction_layer.timers.start(now, rounded_timeout_s(self.timeout_s), self, 0)
         else:
-            self.has_other_gateway = None  # break the reference cycle with the failover object
+            self.failover = None  # break the reference cycle
 
 
 class GatewayResult:
@@ -184,6 +191,8 @@ class GatewayFailover:
         self.tried_targets: list[Target] = []  # the targets of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
         self.may_wait_for_channel_quota = True
+        self.slow_gateway: Gateway | None = None  # the first that did not ring in time, until it is tried again
+        self.has_retried_slow_gateway = False
         # the current attempt
         self.fork: Fork | None = None
         self.pending_relay_future: RelayFuture | None = None
@@ -234,7 +243,7 @@ class GatewayFailover:
             if gateway is None and not tried and self._should_wait_for_channel_quota():
                 self.may_wait_for_channel_quota = False
                 return request.pause(CHANNEL_QUOTA_WAIT_S)
-            if gateway is None or 0 < self.max_attempts <= len(tried):
+            if gateway is None or self._is_at_attempt_limit():
                 break
             if self._acquire_channel(gateway, True):
                 postpone_next_probe_call(self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms)
@@ -244,7 +253,20 @@ class GatewayFailover:
             has_route = self.members.members or isinstance(self.gateway_set, str)
             request.fallback_response_status = STATUS_UNAVAILABLE if has_route else STATUS_NOT_FOUND
             request.rejected_by = REJECTED_NO_GATEWAY
-        return None
+        return self._retry_slow_gateway()
+
+    def _is_at_attempt_limit(self) -> bool:
+        """Return True if the policy allows no further attempt. An emergency call has no such limit."""
+        return 0 < self.max_attempts <= len(self.result.tried) and not self.request.is_emergency
+
+    def _retry_slow_gateway(self) -> AsyncOperation | None:
+        """Send the call again, without a time limit, to a gateway that did not ring in time. It may only be slow."""
+        gateway, request = self.slow_gateway, self.request
+        self.slow_gateway = None
+        if gateway is None or request.final_status or request.cancelled or not self._acquire_channel(gateway, True):
+            return None
+        self.has_retried_slow_gateway = True
+        return self._start_attempt(gateway)
 
     def _select_gateway(self) -> Gateway | None:
         """Return the preferred gateway, then those in the set's order; None if none is left."""
@@ -304,6 +326,7 @@ class GatewayFailover:
 
         - If it went to an untried gateway of this set, that gateway is used. The call already holds
           a channel there.
+        - If it went to a gateway that had timed out before the last one, that gateway is used again.
         - Otherwise, if a gateway of this set has been tried, no further one is tried.
         - Otherwise, if it went to a gateway of another set, this set had no free gateway, and fails
           again.
@@ -319,6 +342,9 @@ class GatewayFailover:
             if gateway.name_bytes == stored.gateway and gateway not in self.result.tried:
                 self.selector.tried_gateways.append(gateway)
                 return self._start_attempt(gateway)
+        if self.slow_gateway is not None and self.slow_gateway.name_bytes == stored.gateway:
+            gateway, self.slow_gateway, self.has_retried_slow_gateway = self.slow_gateway, None, True
+            return self._start_attempt(gateway)
         if self.result.tried:
             return None
         if stored.gateway:  # no gateway of this set was free
@@ -331,7 +357,7 @@ class GatewayFailover:
 
     def has_other_gateway(self) -> bool:
         """Return True if an untried gateway has capacity and another attempt is allowed."""
-        if 0 < self.max_attempts <= len(self.result.tried):
+        if self._is_at_attempt_limit():
             return False
         for gateway in self.members.members:
             if gateway not in self.selector.tried_gateways and is_channel_free(
@@ -372,10 +398,18 @@ class GatewayFailover:
         if self.post_dial_delay_timer is not None:
             self.post_dial_delay_timer.branch = fork.branches[-1]
         elif self.timeouts.max_post_dial_delay and request.forwarding.is_invite:
-            self.post_dial_delay_timer = PostDialDelayTimer(
-                fork, self.timeouts.max_post_dial_delay, self.has_other_gateway
-            )
+            self._start_post_dial_delay_timer(fork)
         return outcome
+
+    def _start_post_dial_delay_timer(self, fork: Fork) -> None:
+        """Limit the time until the current gateway rings, unless it is the last resort."""
+        if self.has_retried_slow_gateway or len(self.selector.tried_gateways) >= len(self.members.members):
+            return
+        timeout_s = self.timeouts.max_post_dial_delay
+        if self.request._is_emergency():
+            timeout_s = min(timeout_s, EMERGENCY_RINGING_TIMEOUT_S)
+        timer = self.post_dial_delay_timer = PostDialDelayTimer.__new__(PostDialDelayTimer)
+        timer.start(self, fork, timeout_s)
 
     def on_attempt_or_quota_wait_finished(self) -> AsyncOperation | None:
         """Take the next failover step after the awaited operation has completed.
@@ -398,6 +432,8 @@ class GatewayFailover:
         is_rejected = can_retry_with_credentials(gateway, branch)
         if is_rejected and self._prepare_credentials(gateway, target, branch):
             return self._send(target)
+        if self.post_dial_delay_timer is not None:
+            self.post_dial_delay_timer.failover = self.post_dial_delay_timer.branch = None
         if self.trunk_auth is not None:
             self.trunk_auth.restore_original_cseq()
         if not self.has_failed_on_previous_worker:
@@ -412,12 +448,24 @@ class GatewayFailover:
         result.response = fork.best_failed_branch(self.first_branch_index).response
         if not self.has_failed_on_previous_worker:
             release_channel(self.request, gateway, self.load_balancer_resource)
-        may_fail_over = (
-            self.request.stored_invite_replay is not None
-            or (self.post_dial_delay_timer is not None and self.post_dial_delay_timer.has_expired)
-            or (not branch.ringing_since and not is_final and branch.status in self.failover_statuses)
-        )
-        return self.try_next_gateway() if may_fail_over else None
+        return self._continue_after_failure(gateway, branch, is_final)
+
+    def _continue_after_failure(self, gateway: Gateway, branch: Branch, is_final: bool) -> AsyncOperation | None:
+        """Start the next attempt after `branch` has failed. Return None if its failure ends the failover."""
+        is_replay = self.request.stored_invite_replay is not None
+        has_expired = self.post_dial_delay_timer is not None and self.post_dial_delay_timer.has_expired
+        # The dialog record does not say which timeout has ended an attempt.
+        is_slow = (has_expired and branch.has_provisional_response) or (is_replay and branch.is_timed_out)
+        if is_slow and self.slow_gateway is None and not self.has_retried_slow_gateway:
+            self.slow_gateway = gateway
+        if is_replay or has_expired:
+            return self.try_next_gateway()
+        if branch.ringing_since or is_final:
+            return None
+        is_rejection = branch.status >= 400 and branch.status not in CHALLENGE_STATUSES
+        if branch.status in self.failover_statuses or (is_rejection and self.request.is_emergency):
+            return self.try_next_gateway()
+        return self._retry_slow_gateway() if is_rejection and branch.status not in _CALLEE_REJECTIONS else None
 
     def _prepare_credentials(self, gateway: Gateway, target: Target, branch: Branch) -> bool:
         """Add the trunk's credentials to the request after a digest challenge. Return False if the

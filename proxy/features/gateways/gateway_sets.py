@@ -217,6 +217,9 @@ def find_source_gateway(request: ProxyRequest) -> Gateway | None:
 def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
     """Return the gateways that the dynamic routing table `dr_rules` lists for the called
     `number`. `group` is the rule group; if it is None, the group of `caller` is used.
+
+    An emergency number gets all gateways, unless it has a rule of its own. A rule for a shorter prefix, such as the
+    country code 1 for 112, only decides which come first.
     """
     gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None or gateways.dynamic_router is None:
@@ -225,4 +228,10 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
     if group is None:
         user, host = caller.user.decode("utf-8", "replace"), caller.host.decode("utf-8", "replace")
         group = router.find_caller_group(user, host)
-    return router.select_gateways(number, group, gateways.random_float_function)
+    routes = router.select_gateways(number, group, gateways.random_float_function)
+    if not worker.emergency_call_matcher.is_emergency_number(number.encode()):
+        return routes
+    if routes.members and routes.prefix.lstrip("+") == number.lstrip("+"):
+        return routes
+    others = [gateway for gateway in router.gateways.values() if gateway not in routes.members]
+    return Routes(routes.members + others, routes.prefix, routes.rule)

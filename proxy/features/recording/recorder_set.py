@@ -23,8 +23,9 @@ from proxy.gateways.routes import Routes
 from proxy.shm.gateway_table import LAST_RESPONSE_AT_FIELD
 from proxy.sip.uri import parse_uri
 
-# A large INVITE tries TCP before UDP. A firewall may drop that silently, and the call is not recorded meanwhile.
+# A large INVITE is retried over TCP if UDP gets no response, but only briefly while another recorder is waiting.
 _TCP_ATTEMPT_S: Final = 1.5
+_BRIEF_TCP_ATTEMPT_S: Final = 0.4
 # A working recorder sends 100 Trying within 200 ms (RFC 3261 §17.2.1). The next one must record within three seconds.
 _FIRST_RESPONSE_TIMEOUT_S: Final = 2.5
 _DEFAULT_TIMEOUT_S: Final = FailoverTimeouts().response_timeout
@@ -121,8 +122,6 @@ class RecorderSet:
         if not routes:
             request.reply(503)
             return
-        fall_back = OneShotCallback(partial(_fall_back_to_udp, request))
-        self._worker.transaction_layer.timers.start(self._worker.now, _TCP_ATTEMPT_S, fall_back, 0)
         # Once all recorders have failed in turn, a slow one is better than none.
         if len(candidates) > 1 and not state.failure_count and self.allows_early_failover(state):
             time_out = OneShotCallback(partial(_time_out_if_silent, request))
@@ -136,17 +135,10 @@ class RecorderSet:
 def _time_out_if_silent(request: ProxyRequest) -> None:
     """End an INVITE's current attempt if that has not even had a provisional response."""
     fork = request.fork
-    if fork is not None and fork.branches and fork.branches[-1].state == CALLING and not fork.branches[-1].is_timed_out:
-        fork.on_response_timeout(fork.branches[-1], request.worker.now)
-
-
-def _fall_back_to_udp(request: ProxyRequest) -> None:
-    """End an INVITE's attempt over TCP if that has had no response, and UDP comes next."""
-    fork = request.fork
-    if fork is None or len(fork.branches) != 1:
+    if fork is None or not fork.branches or fork.branches[-1].state != CALLING or fork.branches[-1].is_timed_out:
         return
-    branch = fork.branches[0]
-    transports = [address.transport for address in branch.resolved_addresses[:2]]
-    is_waiting = branch.state == CALLING and not branch.is_timed_out and not branch.resolved_address_index
-    if is_waiting and transports == [TCP, UDP]:
-        fork.on_response_timeout(branch, request.worker.now)
+    silent, worker = fork.branches[-1], request.worker
+    fork.on_response_timeout(silent, worker.now)
+    if [each.destination.transport for each in (silent, fork.branches[-1]) if each.destination] == [UDP, TCP]:
+        time_out = OneShotCallback(partial(_time_out_if_silent, request))
+        worker.transaction_layer.timers.start(worker.now, _BRIEF_TCP_ATTEMPT_S, time_out, 0)

@@ -1,4 +1,4 @@
-"""Tests for sending large requests over TCP, with fallback to UDP (RFC 3261 §18.1.1)."""
+"""Tests for retrying a large request over TCP if UDP gets no response."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.large_requests import TCP_UNAVAILABLE_CACHE_SIZE, TcpFallbackForLargeRequests
+from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
@@ -38,20 +38,37 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
+def new_attempts(node: Node, seconds: float, *earlier: Sent) -> list[Sent]:
+    """Let time pass, and return the first request of each new branch."""
+    attempts: dict[bytes, Sent] = {}
+    for sent in (*earlier, *node.wait(seconds)):
+        if sent.message.is_request:
+            attempts.setdefault(sent.message.branch, sent)
+    return list(attempts.values())[len(earlier) :]
+
+
 @pytest.mark.parametrize(
-    ("uri", "body", "transport"),
+    ("uri", "body", "is_retried"),
     [
-        ("sip:49301@192.0.2.50", LARGE, TCP),
-        ("sip:49301@192.0.2.50", "short", UDP),
-        ("sip:49301@192.0.2.50;transport=udp", LARGE, UDP),
-        ("sip:bob@example.com", LARGE, UDP),  # this phone has registered over UDP
+        ("sip:49301@192.0.2.50", LARGE, True),
+        ("sip:49301@192.0.2.50", "short", False),
+        ("sip:49301@192.0.2.50;transport=udp", LARGE, False),
+        ("sip:bob@example.com", LARGE, False),  # this phone has registered over UDP
     ],
 )
-def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, transport):
+def test_large_request_is_retried_over_tcp_unless_transport_is_fixed(node, uri, body, is_retried):
     node.deliver(ScriptedPhone("bob", BOB).register(), BOB)
-    (sent,) = node.send_message(uri, body)
-    assert sent.to.transport == transport
-    assert (b"SIP/2.0/TCP" in sent.data) == (transport == TCP)
+    (first,) = node.send_message(uri, body)
+    assert first.to.transport == UDP
+    retries = new_attempts(node, 4.1, first)
+    assert [(each.to.transport, b"SIP/2.0/TCP" in each.data) for each in retries] == [(TCP, True)] * is_retried
+
+
+@pytest.mark.parametrize("status", [100, 200, 503])
+def test_large_request_with_a_response_stays_on_udp(node, status):
+    (first,) = node.send_message("sip:49301@192.0.2.50")
+    sent = node.deliver(build_response(first.message, status, b"Reason", b"tag"), CARRIER) + node.wait(20)
+    assert {each.to.transport for each in (first, *sent)} == {UDP}
 
 
 @pytest.mark.parametrize(
@@ -65,45 +82,28 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    tcp_address = TcpFallbackForLargeRequests(1_300).tcp_address_if_large(request(to_tag=to_tag), target, CARRIER, 0.0)
+    tcp_address = TcpFallbackForLargeRequests(1_300).find_tcp_address(request(to_tag=to_tag), target, CARRIER)
     assert tcp_address == (address_with_transport(CARRIER, TCP) if by_tcp else None)
 
 
-def test_request_of_exactly_the_limit_uses_udp(node):
+def test_request_of_exactly_the_limit_is_not_retried(node):
     uri = "sip:49301@192.0.2.50"
-    size = len(node.send_message(uri)[0].data)
-    for limit, transport in ((size, UDP), (size - 1, TCP)):
+    (first,) = node.send_message(uri)
+    for limit, retry_count in ((len(first.data), 0), (len(first.data) - 1, 1)):
+        node.wait(60)
         node.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(limit)
-        assert node.send_message(uri)[0].to.transport == transport
+        assert len(new_attempts(node, 4.1, *node.send_message(uri))) == retry_count
 
 
-def test_udp_fallback_tries_both_addresses_of_a_name(node):
+def test_each_address_of_a_name_is_tried_over_udp_and_then_tcp(node):
     node.names = {b"gw.example.net": (CARRIER, BOB)}
+    (first,) = node.send_message("sip:49301@gw.example.net")
+    by_tcp = [address_with_transport(each, TCP) for each in (CARRIER, BOB)]
+    assert [each.to for each in (first, *new_attempts(node, 30, first))] == [CARRIER, by_tcp[0], BOB, by_tcp[1], BOB]
+
+
+def test_carrier_without_tcp_gets_the_request_after_an_outage_of_some_seconds(node):
     node.unreachable_addresses.add(address_with_transport(CARRIER, TCP))
-    (sent,) = node.send_message("sip:49301@gw.example.net")
-    assert sent.to == CARRIER
-    full = build_response(sent.message, 503, b"Full", b"tag")
-    assert [datagram.to for datagram in node.deliver(full, CARRIER)] == [BOB]
-    (again,) = node.send_message("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
-    node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
-    assert node.send_message("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
-        "TCP is still tried for an address that has not failed"
-    )
-
-
-def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
-    by_stream = address_with_transport(CARRIER, TCP)
-    node.unreachable_addresses |= {by_stream, address_with_transport(BOB, TCP)}
-    assert [node.send_message(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
-    node.unreachable_addresses.clear()
-    for passed, where in ((0.0, CARRIER), (599.0, CARRIER), (2.0, by_stream)):
-        node.wait(passed)
-        assert node.send_message("sip:49301@192.0.2.50")[0].to == where
-
-
-def test_tcp_failure_cache_is_limited():
-    large, target = TcpFallbackForLargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
-    hops = [address(f"192.0.2.50:{port + 1}") for port in range(TCP_UNAVAILABLE_CACHE_SIZE + 1)]
-    for hop in hops:
-        large.mark_tcp_unavailable(hop, 0.0)
-    assert [large.tcp_address_if_large(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [False, True]
+    (again,) = new_attempts(node, 10, *node.send_message("sip:49301@192.0.2.50"))
+    (response,) = node.deliver(build_response(again.message, 200, b"OK", b"tag"), CARRIER)
+    assert (again.to, response.message.status) == (CARRIER, 200)

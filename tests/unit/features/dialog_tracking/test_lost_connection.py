@@ -7,12 +7,13 @@ import json
 import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.failover.replay import InviteRecoveryAfterTakeover
+from proxy.features.gateways.gateway_sets import Gateways
+from proxy.gateways.gateway import Gateway
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import parse_address
 from tests.support.features.gateway_calls import challenge, requests, responses
@@ -26,7 +27,10 @@ INVITE, CANCEL, BYE, ACK = (f"{method} {NORTH}" for method in ("INVITE", "CANCEL
 
 def ring_over_tcp(node: Node, headers: dict, status: int = 180):
     """Return the INVITE with credentials that the gateway has responded to."""
-    node.world.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(100)
+    members = node.world.worker.features[Gateways].sets["trunk"].members
+    north = members[0].definition
+    members[0] = Gateway(north._replace(uri=f"{north.uri};transport=tcp"), members[0].state_table_row)
+    node.world.worker.features[Gateways].sets["trunk"].top_priority_gateways = []
     (invite,) = requests(node.answer(node.dial("+4930", **headers), 407, headers=challenge()))
     assert invite.to.transport == TCP
     node.answer(invite, status)

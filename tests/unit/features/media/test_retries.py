@@ -2,11 +2,9 @@
 
 import pytest
 
-from proxy.constants import TCP
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.dialog.encoding.record import dialog_key
 from proxy.features.media.anchoring import load_media_session, store_media_session
-from proxy.sip.address import address_with_transport
 from tests.support.features.fake_media_relay import FakeRelaySet, MediaProxy, port_in, sdp
 from tests.support.features.gateway_calls import challenge, requests
 from tests.support.features.media_call import Call
@@ -30,10 +28,10 @@ MEMBERS = {
     "transport": {"a": {"uri": f"sip:{FIRST}"}},
     "credentials": {"a": {"uri": f"sip:{FIRST}", "username": "us", "password": "secret"}},
 }
-CASES = [(kind, fault) for kind in ("address", "gateway", "transport") for fault in ("unreachable", "silent", 503)]
+CASES = [(kind, fault) for kind in ("address", "gateway") for fault in ("unreachable", "silent", 503)]
 
 
-@pytest.mark.parametrize(("kind", "fault"), [*CASES, ("credentials", 407)])
+@pytest.mark.parametrize(("kind", "fault"), [*CASES, ("transport", "silent"), ("credentials", 407)])
 def test_caller_gets_the_answer_of_a_retry(tmp_path, kind, fault):
     (tmp_path / "routing.py").write_text(POLICY)
     (tmp_path / "sipherd.toml").write_text(SETTINGS)
@@ -43,7 +41,6 @@ def test_caller_gets_the_answer_of_a_retry(tmp_path, kind, fault):
     relay.defers_responses = True
     if kind == "transport":
         kit.world.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(100)
-        first = address_with_transport(first, TCP)
     if fault == "unreachable":
         kit.world.unreachable_addresses.add(first)
 

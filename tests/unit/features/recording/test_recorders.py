@@ -296,13 +296,13 @@ def test_recorder_that_keeps_hanging_up_does_not_use_up_the_ports_of_the_relay(o
     assert len(recorder.invites) == 7
 
 
-def test_recorder_behind_a_firewall_that_drops_tcp_gets_the_invite_by_udp(office, monkeypatch):
+def test_recorder_behind_a_firewall_that_drops_fragments_gets_the_invite_by_tcp(office, monkeypatch):
     office.world.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(1_300)
     first, receive = office.recorders[0], office.recorders[0].receive
-    monkeypatch.setattr(first, "receive", lambda message: b"/TCP " in message.named(b"Via")[0] or receive(message))
+    monkeypatch.setattr(first, "receive", lambda message: b"/UDP " in message.named(b"Via")[0] or receive(message))
     calls = office.connect()
-    office.wait(2), office.assert_recorded(*calls)
-    assert office.finish(calls[0])[0]["seconds_unrecorded"] == pytest.approx(1.5, abs=0.11)
+    office.wait(3), office.assert_recorded(*calls)
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] == pytest.approx(2.5, abs=0.11)
 
 
 @pytest.mark.parametrize("address", ["IP4 recorder.invalid", "IP6 ::1"])
