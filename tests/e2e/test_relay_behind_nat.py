@@ -43,7 +43,7 @@ def has_audio(call, timeout_s=20.0):
     return wait_until(lambda: all(list_received(one, other) == {other.mark} for one, other in pairs), timeout_s)
 
 
-@pytest.mark.parametrize("settings", ["", "strict_source = true\n"], ids=["default", "strict"])
+@pytest.mark.parametrize("settings", ["", "strict_source = false\n"], ids=["default", "not strict"])
 @pytest.mark.parametrize("transfer", [Call.transfer, Call.transfer_attended])
 def test_transferred_call_on_one_relay_has_audio_after_each_event(tmp_path, transfer, settings):
     with ExitStack() as stack:

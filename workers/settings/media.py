@@ -62,7 +62,7 @@ class MediaSettings(SettingsSection):
 
     move_calls: Annotated[StrictBool, RELOADABLE] = True
     """Move established calls to another rtpengine, with re-INVITEs, when theirs fails or loses their session.
-    If false, such calls are only marked in their CDRs.
+    If false, such calls are only marked in their CDRs, and a party whose RTP has moved gets no re-INVITE either.
     """
     move_timeout: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 60
     """End a call whose session is known to be lost if it cannot be moved within this time. Emergency calls are
@@ -74,9 +74,10 @@ class MediaSettings(SettingsSection):
     """Let rtpengine follow a party whose RTP comes from a new address (`media-handover`), as after NAT rebinding.
     Anyone who sends RTP to a call's port can then take its audio over.
     """
-    strict_source: Annotated[StrictBool, RELOADABLE] = False
+    strict_source: Annotated[StrictBool, RELOADABLE] = True
     """Let rtpengine drop RTP from any address but the one that it has learned for a party (`strict-source`), so that
-    others cannot inject audio. After NAT rebinding, a call is then silent in both directions until its next re-INVITE.
+    others cannot inject audio. A party whose RTP moves to a new address gets a re-INVITE. With `handover`, the default
+    is false.
     """
     private_links: Annotated[StrictBool, RELOADABLE] = False
     """Let two rtpengines exchange the audio of a transferred call by their local addresses instead of their advertised
@@ -90,6 +91,8 @@ class MediaSettings(SettingsSection):
 
     @model_validator(mode="after")
     def _reject_strict_source_with_handover(self) -> Self:
+        if self.handover and "strict_source" not in self.model_fields_set:
+            vars(self)["strict_source"] = False  # the model is frozen
         if self.strict_source and self.handover:
             raise ValueError("cannot have both strict_source and handover, which accepts RTP from any address")
         return self

@@ -30,6 +30,7 @@ _SAMPLE_CALLS: Final = 8  # per relay
 _RECORDS_PER_SAMPLE: Final = 5
 _FEW_CALLS: Final = 100
 _RECHECK_INTERVAL_S: Final = 60.0  # between two rounds through the table
+_STRICT_RECHECK_INTERVAL_S: Final = 5.0  # a party whose RTP has moved is silent until its call is checked
 _LOSSES_FOR_FULL_CHECK: Final = 3  # within a sample interval; rtpengine also drops single sessions that carry no RTP
 _FULL_CHECK_INTERVAL_S: Final = 2.0
 _FULL_CHECK_CALLS_PER_S: Final = 4_000  # lengthens that interval for a large table, which the check reads whole
@@ -164,7 +165,8 @@ class MediaWatch:
         """Refresh the samples from the next part of the table, and return the keys whose turn it is."""
         if not self._cursor:
             self._is_checking_round = now >= self._round_at
-            self._round_at = now + _RECHECK_INTERVAL_S if self._is_checking_round else self._round_at
+            interval_s = _STRICT_RECHECK_INTERVAL_S if self._context.config.media.strict_source else _RECHECK_INTERVAL_S
+            self._round_at = now + interval_s if self._is_checking_round else self._round_at
         table, keys = self._tracker.store.table, list[bytes]()
         # The limit also applies to the empty buckets of a scan.
         limit = max(_RECORDS_PER_SAMPLE, _FEW_CALLS - table.approximate_count)

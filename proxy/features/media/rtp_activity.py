@@ -10,6 +10,7 @@ _MAX_EARLY_RTCP_PACKETS: Final = 3  # in the first seconds of a session
 _MIN_PACKETS_OF_AUDIO: Final = 5  # a muted phone may send fewer to open its NAT, and a PBX before it latches
 _MIN_TALKING_PACKETS_PER_S: Final = 4  # more than comfort noise and NAT keepalives
 _STOPPED_AFTER_S: Final = 2
+_MAX_COUNTING_ERROR: Final = 1  # a query can fall between the two counts of one packet
 
 
 class PartyActivity(NamedTuple):
@@ -22,6 +23,8 @@ class PartyActivity(NamedTuple):
     is_undecryptable: bool  # its RTP arrives, but all of it fails SRTP authentication
     advertised_endpoint: bytes  # in its SDP
     learned_endpoint: bytes  # the source of its packets; until then, the advertised endpoint
+    dropped_packets: int = 0  # mostly those from another address, with `strict-source`
+    counts_dropped_packets: bool = True  # in `packets` too, which the kernel module does not
 
 
 class SessionActivity(NamedTuple):
@@ -50,7 +53,7 @@ FLOWS_WITH_AUDIO: Final = frozenset({Flow.STOPPED, Flow.SENDING, Flow.TALKING}) 
 
 
 def judge_packets(latest: PartyActivity | None, earlier: PartyActivity | None = None) -> Flow:
-    """Return what a party's packet counts mean. No other function compares them with a threshold.
+    """Return what a party's packet counts mean. No other module compares them with a threshold.
 
     `earlier` is from a previous query of the same session, if any. Without it, the result is never `Flow.TALKING`.
     """
@@ -68,6 +71,20 @@ def judge_packets(latest: PartyActivity | None, earlier: PartyActivity | None = 
         return Flow.FEW_PACKETS
     has_stood_still = earlier is not None and earlier.packets > 0
     return Flow.SENDING if is_recent and not has_stood_still else Flow.STOPPED
+
+
+def has_dropped_packets(activity: SessionActivity) -> bool:
+    """Return True if a relay has dropped more than a few packets of a session, at any time."""
+    return any(party.dropped_packets >= _MIN_PACKETS_OF_AUDIO for party in activity.parties.values())
+
+
+def has_new_source(latest: PartyActivity | None, earlier: PartyActivity | None) -> bool:
+    """Return True if RTP has arrived for a party between two queries, and the relay has dropped all of it."""
+    if latest is None or earlier is None:
+        return False
+    dropped = latest.dropped_packets - earlier.dropped_packets
+    accepted = latest.packets - earlier.packets - (dropped if latest.counts_dropped_packets else 0)
+    return dropped >= _MIN_PACKETS_OF_AUDIO and accepted <= _MAX_COUNTING_ERROR
 
 
 def read_activity(response: Any, now_ms: int) -> SessionActivity | None:
@@ -92,6 +109,7 @@ def _read_party(media: Any, newest_packet_at: int, now_ms: int) -> PartyActivity
     stream, *rtcp_streams = media[b"streams"]
     packets = int(stream[b"stats"][b"packets"])
     errors = int(stream[b"stats"].get(b"errors", 0))
+    stream_flags = stream.get(b"flags", ())
     # Errors also count packets that could not be sent to the party. With rtcp-mux, its RTCP is among the packets.
     has_source = bool(stream.get(b"SSRC") or stream.get(b"ingress SSRCs"))
     muxed_packets = _MAX_EARLY_RTCP_PACKETS if b"rtcp-mux" in media[b"flags"] else 0
@@ -106,6 +124,8 @@ def _read_party(media: Any, newest_packet_at: int, now_ms: int) -> PartyActivity
         is_undecryptable,
         _format_endpoint(stream.get(b"advertised endpoint")),
         _format_endpoint(stream.get(b"endpoint")),
+        errors,
+        b"kernelized" not in stream_flags or b"no kernel support" in stream_flags,
     )
 
 

@@ -111,6 +111,8 @@ class MoveDecision:
         )
         if job.move.cause not in (b"", BY_COMMAND) and is_original:  # only the control link was cut
             self._drop_move()
+        if not job.move.cause and self.evidence.has_dropped_packets:
+            job.mover.check_sources(job.conversation)
         return True
 
     async def _find_cause(self, call: Dialog, session: MediaSession) -> bytes:

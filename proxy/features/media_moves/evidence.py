@@ -18,7 +18,14 @@ from proxy.features.media.move_state import (
 )
 from proxy.features.media.nat_mapping import store_nat_mappings
 from proxy.features.media.relays import NgResponse
-from proxy.features.media.rtp_activity import Flow, PartyActivity, SessionActivity, judge_packets, read_activity
+from proxy.features.media.rtp_activity import (
+    Flow,
+    PartyActivity,
+    SessionActivity,
+    has_dropped_packets,
+    judge_packets,
+    read_activity,
+)
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.party_audio import PartyAudio
 from proxy.features.media_moves.risks import Risk, find_encryption_risk
@@ -97,6 +104,11 @@ class MoveEvidence:
             return False
         latest, earlier = (_find_activity(samples, conversation, party) for samples in (self._latest, self._earlier))
         return judge_packets(latest, earlier) not in (Flow.UNKNOWN, Flow.TALKING)
+
+    @property
+    def has_dropped_packets(self) -> bool:
+        """True if a relay has dropped packets of the conversation."""
+        return any(map(has_dropped_packets, self._latest.values()))
 
     @property
     def has_compared_samples(self) -> bool:

@@ -14,6 +14,7 @@ from proxy.features.media_moves.audio_check import AudioCheckJob
 from proxy.features.media_moves.conversation import Conversation, leading_key
 from proxy.features.media_moves.move import MoveJob
 from proxy.features.media_moves.relay_choice import PeerSessions
+from proxy.features.media_moves.source_check import SourceCheckJob
 from proxy.features.media_moves.turns import MoveTurns
 from proxy.features.uac.hooks import CallObserver, CallObservers
 from proxy.features.uac.leg import Legs
@@ -135,6 +136,13 @@ class MediaMover(Mover, CallObserver):
                 earlier.cancel()
             job = self.audio_checks[key] = AudioCheckJob(self, key)
             job.start_after_move(conversation, move)
+
+    def check_sources(self, conversation: Conversation) -> None:
+        """Find out whether `strict-source` has silenced a party, unless the audio is being checked already."""
+        key, is_strict = conversation.calls[0].key, any(each.has_strict_source for _, each in conversation.sessions)
+        if is_strict and self.settings.is_automatic and key not in self.audio_checks:
+            job = self.audio_checks[key] = SourceCheckJob(self, key)
+            job.start()
 
     def finish_remedy(self, key: bytes) -> None:
         """Restore the session of a party whose remedy was interrupted, unless a job is doing that."""

@@ -67,7 +67,7 @@ class PacketWatch:
     def __init__(self, job: ConversationJob, before_move: bool = False) -> None:
         self._job = job
         self._before_move = before_move
-        self._latest: list[PartyActivity | None] = [None, None]  # in the order of `Conversation.parties`
+        self.latest: list[PartyActivity | None] = [None, None]  # in the order of `Conversation.parties`
         self.query_count = 0
 
     async def judge_parties(self) -> list[Flow]:
@@ -81,13 +81,13 @@ class PacketWatch:
                 activity_by_call[call.key] = read_activity(await job.query_session(call, session), job.worker.wall_ms)
             activity = activity_by_call[call.key]
             latest.append(None if activity is None else activity.parties.get(session.tag_at_relay(tag)))
-        flows = list(map(judge_packets, latest, self._latest))
-        self._latest = latest
+        flows = list(map(judge_packets, latest, self.latest))
+        self.latest = latest
         self.query_count += 1
         return flows
 
     async def list_rising_parties(self) -> list[int]:
         """Return the indexes of the parties that have sent packets since the previous query."""
-        was_known = [activity is not None for activity in self._latest]
+        was_known = [activity is not None for activity in self.latest]
         flows = await self.judge_parties()
         return [index for index, flow in enumerate(flows) if was_known[index] and flow in (Flow.SENDING, Flow.TALKING)]

@@ -72,6 +72,8 @@ SMALL_TABLES: Final = {
     "control": {"history_hours": 0},
     "workers": {"inbox_bytes": 262_144},
 }
+# The simulated relay ignores the flag, and its more frequent queries would change the course of the recorded seeds.
+_SIMULATED_RELAY: Final = {"media": {"strict_source": False}}
 STORAGE_STATUS: Final = orjson.dumps(
     {"loaded": True, "lists": True, "away": False, "tables": [], "databases": [{"state": "up"}]}
 )
@@ -121,7 +123,7 @@ class SimulatedNode:
         self._machine: Machine = network.machine
         directory.mkdir(exist_ok=True)
         self.config, self._policy = _load_settings(
-            directory, format_toml(merge_settings(SMALL_TABLES, settings)), policy
+            directory, format_toml(merge_settings(SMALL_TABLES, _SIMULATED_RELAY, settings)), policy
         )
         self.workers = WORKERS[: settings["workers"]["udp"]]
         self.replaced_workers: tuple[str, ...] = ()  # those that are draining after a reload
