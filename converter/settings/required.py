@@ -18,6 +18,7 @@ from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
 
 # flags of a gateway in dispatcher.list
 _DISPATCHER_FLAG_INACTIVE, _DISPATCHER_FLAG_DISABLED, _DISPATCHER_FLAG_PROBING = 1, 4, 8
+_TRACKS_DIALOGS_PATTERN: Final = r"\[dialog\](?:\n.+)*\nenabled = true"
 # Where sipherd's defaults differ from both servers, with a pattern for the text in the policy or
 # the settings that makes each one matter.
 _COMPATIBILITY_SETTINGS: Final = {
@@ -27,10 +28,14 @@ _COMPATIBILITY_SETTINGS: Final = {
     "[nat] ping = 0": r"\.(?:save|add_path)\(",
     "[auth] cache_ttl = 1": r"\.(?:authorize|challenge)\(",
     "[auth] negative_ttl = 1": r"\.authorize\(",
-    '[dialog] late_requests = "relay"': r"\[dialog\](?:\n.+)*\nenabled",
+    '[dialog] late_requests = "relay"': _TRACKS_DIALOGS_PATTERN,
+    '[dialog] unknown_senders = "relay"': _TRACKS_DIALOGS_PATTERN,
+    "[dialog] ping_gateway_calls = false": _TRACKS_DIALOGS_PATTERN,
+    "[media] strict_source = false": r"\banchor_media\(",
     "[streams] udp_bytes = 0": r"\ntcp = ",
     "[streams] per_source = 131072": r"\n(?:# )?(?:tcp|tls|wss?) = ",
 }
+_AS_ORIGINAL_NOTE: Final = "same as the original server"
 _TIMER_C_S: Final = 181
 
 
@@ -72,6 +77,7 @@ def add_required_settings(builder: SettingsBuilder, policy: str, notes: Mapping[
     if builder.get_setting("dialog", "cdr_file"):
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
+    _turn_off_derived_dialog_defaults(builder)
     _trust_own_addresses_in_flood_guard(builder)
     if builder.script.find_function_calls("forward") and not builder.script.calls_matching("t_relay.*"):
         builder.set_setting("[routing] forward_503", True, "forward() was stateless")
@@ -83,7 +89,7 @@ def add_required_settings(builder: SettingsBuilder, policy: str, notes: Mapping[
     for line, pattern in _COMPATIBILITY_SETTINGS.items():
         section, key = line[1:].partition(" =")[0].split("] ")
         if re.search(pattern, text) and builder.get_setting(section, key) is None:
-            builder.apply_toml_setting_line(line, "same as the original server")
+            builder.apply_toml_setting_line(line, _AS_ORIGINAL_NOTE)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
         other_key = "profiles_no_value" if value else "profiles"
@@ -103,6 +109,16 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     if is_tested and not is_needed:
         note = "the script decides which calls are tracked"
         builder.set_setting("[dialog] automatic", False, note)
+
+
+def _turn_off_derived_dialog_defaults(builder: SettingsBuilder) -> None:
+    """Track dialogs and write CDRs only if the script does."""
+    if not builder.get_setting("dialog", "enabled"):
+        has_sections = builder.sections.get("dialog") or builder.sections.get("media")
+        if has_sections or builder.gateway_sets or builder.get_setting("auth", "enabled"):
+            builder.set_setting("[dialog] enabled", False, _AS_ORIGINAL_NOTE)
+    elif builder.gateway_sets and not builder.get_setting("dialog", "cdr_file"):
+        builder.set_setting("[dialog] cdr_file", "", _AS_ORIGINAL_NOTE)
 
 
 def _trust_own_addresses_in_flood_guard(builder: SettingsBuilder) -> None:

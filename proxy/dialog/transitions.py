@@ -18,12 +18,14 @@ from proxy.dialog.encoding.layout import (
     ENDED_ONLY_BY_TIMEOUT_FLAGS,
     FLAG_ACK_MISSING,
     FLAG_ANSWER_INFERRED_FROM_BYE,
+    FLAG_CALLER_IS_GATEWAY,
     FLAG_CANCEL_CROSSED_2XX,
     FLAG_CANCELLED,
     FLAG_CDR_WRITE_STARTED,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_REQUESTED,
     FLAG_HAS_BRIDGE_STATE,
+    FLAG_RECORDER_LEG,
     FLAGS_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
@@ -72,6 +74,7 @@ from proxy.dialog.store import DialogStore
 from proxy.dialog.timers.deadlines import (
     FLAGS_NEEDING_CHECK_BEFORE_EXPIRY,
     OPTIONS_PING_FLAGS,
+    PING_FLAGS,
     next_dialog_timer_deadline,
 )
 from proxy.dialog.timers.intervals import ACK_TIMEOUT_S, BYE_RECHECK_INTERVAL_S
@@ -114,6 +117,9 @@ EMPTY_BYTES = b""
 # minimum interval between writes that only keep an early dialog alive
 _SETUP_TIMEOUT_RESET_INTERVAL_S = 60
 _ACK_OVERDUE_MS = 2_000  # the 2xx has been sent three times; an earlier BYE may just have overtaken the ACK
+_GATEWAY_CALLER_FLAG = cython.declare(cython.uint, FLAG_CALLER_IS_GATEWAY)
+_GATEWAY_CALLEE_FLAG = cython.declare(cython.uint, LEG_FLAG_GATEWAY)
+_FLAGS_WITHOUT_DEFAULT_PINGS = cython.declare(cython.uint, PING_FLAGS | FLAG_RECORDER_LEG)
 
 
 @cython.freelist(2)
@@ -251,6 +257,7 @@ def apply_2xx_to_dialog(
     draft[leg + LEG_FLAGS_OFFSET] |= callee.dialog_leg_flags
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
+        _add_default_pings(draft, store, leg)
         _mark_answered(draft, store, response.status, is_cancelled)
         if is_second_answer:
             put_u64(draft, ANSWERED_MS_OFFSET, get_u64(record, ANSWERED_MS_OFFSET))
@@ -288,6 +295,19 @@ def _find_reusable_leg(record: bytes) -> int:
     while offset >= RECORD_HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
         offset -= LEG_HEADER_BYTES
     return offset if offset >= RECORD_HEADER_BYTES else -1
+
+
+@cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(  # type: ignore[untyped-decorator]
+    draft=bytearray, store=DialogStore, leg_offset=cython.Py_ssize_t, p=cython.p_uchar, flags=cython.uint
+)
+def _add_default_pings(draft: bytearray, store: DialogStore, leg_offset: int) -> None:
+    """Have both parties of a call with a gateway pinged, unless the policy has chosen the pings."""
+    p = draft
+    flags = get_u32(p, FLAGS_OFFSET)
+    has_gateway = flags & _GATEWAY_CALLER_FLAG or p[leg_offset + LEG_FLAGS_OFFSET] & _GATEWAY_CALLEE_FLAG
+    if has_gateway and not flags & _FLAGS_WITHOUT_DEFAULT_PINGS and store.rules.timer_settings.pings_gateway_calls:
+        put_u32(p, FLAGS_OFFSET, flags | OPTIONS_PING_FLAGS)
 
 
 def _mark_answered(mutable_record: bytearray, store: DialogStore, status: int, is_cancelled: bool) -> None:
@@ -466,6 +486,7 @@ def mark_leg_answered_without_2xx(
         draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_2XX_MISSED
     put_u64(draft, leg_offset + LEG_ANSWERED_MS_OFFSET, wall_ms)
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_INVITE_2XX]:
+        _add_default_pings(draft, store, leg_offset)
         _mark_answered(draft, store, STATUS_OK, False)
         put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 
 import pytest
 
@@ -223,10 +224,16 @@ def test_authenticated_retry_goes_to_the_gateway_that_challenged(order):
     assert kit.answer(retry, 200)[-1].line.startswith("200")
 
 
-@pytest.mark.parametrize("profiles", [None, []], ids=["untracked", "tracked"])
+@pytest.fixture(params=[False, True], ids=["untracked", "tracked"])
+def any_kit(request, tmp_path) -> PolicyKit:
+    (tmp_path / "s.toml").write_text(SETTINGS.read_text() + "[dialog]\nenabled = false\n" * (not request.param))
+    shutil.copy(SETTINGS.with_suffix(".py"), tmp_path)
+    return PolicyKit(settings=tmp_path / "s.toml")
+
+
 @pytest.mark.parametrize("status", [401, 407])
-def test_challenge_is_neither_a_failure_nor_a_call(profiles, status):
-    kit = PolicyKit(settings=SETTINGS, profiles=profiles)
+def test_challenge_is_neither_a_failure_nor_a_call(any_kit, status):
+    kit = any_kit
     for sent in (register(kit), kit.request("INVITE", "sip:100@example.com")[-1]):
         assert kit.answer(sent, status, headers=CHALLENGE)[-1].message.status == status
     gateways = kit.world.worker.features[Gateways]
@@ -237,13 +244,12 @@ def test_challenge_is_neither_a_failure_nor_a_call(profiles, status):
     assert kit.world.log.history_events == []
 
 
-@pytest.mark.parametrize("profiles", [None, []], ids=["untracked", "tracked"])
-def test_history_has_reason_and_warning_of_the_pbx(profiles):
-    kit = PolicyKit(settings=SETTINGS, profiles=profiles)
+def test_history_has_reason_and_warning_of_the_pbx(any_kit):
+    kit = any_kit
     headers = {"Reason": "Q.850;cause=1", "Warning": '399 pbx "no route"'}
     kit.answer(kit.request("INVITE", "sip:100@example.com")[-1], 404, headers=headers)
     events = kit.world.log.history_events
-    if profiles is not None:
+    if kit.world.worker.dialog_tracker is not None:
         records = kit.world.dialog_table.scan(0, 99)[0]
         events = [build_call_history_entry(decoded.decode_dialog_record(*record)) for record in records]
     details = b'Reason: Q.850;cause=1, Warning: 399 pbx "no route"'

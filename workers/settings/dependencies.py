@@ -97,7 +97,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "dialog": {
         NOTHING: "enabled sharing_tag",
         _DIALOGS: """automatic capacity when_full default_timeout delete_delay late_requests renegotiate unknown_senders
-            credentials
+            credentials ping_gateway_calls
             lamps_show_callers options_ping_interval reinvite_ping_interval race_condition_timeout db_mode
             db_update_period hash_size cdr_file cdr_tables cdr_variables profiles profiles_no_value reconnect_grace""",
         Requirement(

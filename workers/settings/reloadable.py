@@ -14,6 +14,15 @@ _RESTART_REQUIRED_TEXT: Final = "cannot be changed while the server is running: 
 # each table has a file whose size depends on its capacity
 SCRIPT_TABLES_SECTION_NAME: Final = "tables"
 
+# The defaults of 1.4 that a live upgrade may replace, because the new version adds the files and processes for them.
+_FORMER_DEFAULTS: Final[dict[tuple[str, str], object]] = {
+    ("dialog", "enabled"): False,
+    ("dialog", "cdr_file"): None,
+    ("dialog", "sharing_tag"): "",
+    ("location", "sharing_tag"): "",
+}
+_DEFAULTS_VERSION_KEY: Final = "defaults_version"  # in `[node]`; 1.4 does not report it
+
 # All other settings require a restart, because they determine files, sockets or processes.
 RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
     section: frozenset(name for name, field in model.annotation.model_fields.items() if RELOADABLE in field.metadata)
@@ -31,6 +40,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         for section, reloadable in RELOADABLE_SETTINGS.items()
     }
     values["node"]["secret"] = find_secret_in_use(config.node)
+    values["node"][_DEFAULTS_VERSION_KEY] = 2
     # Nodes can join any cluster, but whether it has `homes` determines the size of a table.
     clusters = zip(
         (config.cluster, *config.cluster.further), (values["cluster"], *values["cluster"]["further"]), strict=True
@@ -67,10 +77,11 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
         del now["control"]["api_token"]  # it can be replaced, but the API cannot be started or stopped
     if is_legacy_secret(config.node, old.get("node", {}).get("secret")):
         del now["node"]["secret"]
-    for section, other in (("dialog", "location"), ("location", "dialog")):
-        old_tags = [old.get(name, {}).get("sharing_tag") for name in (section, other)]
-        if old_tags == ["", now[section]["sharing_tag"]] and not config.cluster.anycast:
-            del now[section]["sharing_tag"]  # the running version does not copy the tag from the other section
+    if now["node"].pop(_DEFAULTS_VERSION_KEY) != old.get("node", {}).get(_DEFAULTS_VERSION_KEY):
+        for (section, name), former_default in _FORMER_DEFAULTS.items():
+            is_omitted = name not in getattr(config, section).model_fields_set
+            if is_omitted and old.get(section, {}).get(name) == former_default:
+                del now[section][name]
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | old_tables.keys())
@@ -87,6 +98,8 @@ def _name_as_written(section: str, name: str, config: Config) -> str:
     """Return the name of a changed setting. The first token starts the API, whichever setting has it."""
     if (section, name) == ("control", "api_token") and name not in config.control.model_fields_set:
         return "whether there is a token for the REST API"
+    if section == "dialog" and name in ("enabled", "cdr_file") and name not in config.dialog.model_fields_set:
+        return f"{name}, whose default depends on whether there are gateways or other features that need it,"
     return name
 
 

@@ -2,7 +2,7 @@
 
 import ipaddress
 from pathlib import Path
-from typing import Annotated, Any, Self, TypeVar
+from typing import Annotated, Any, Final, Self, TypeVar
 
 from pydantic import Field, GetCoreSchemaHandler, ValidationInfo, model_validator
 from pydantic_core import CoreSchema, core_schema
@@ -28,8 +28,11 @@ from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.tracing import TraceSettings
 from workers.settings.value_types import SettingsSection
 from workers.settings.webhook import WebhookSettings
+from workers.tables.runtime_dir import find_durable_path
 
 AnySection = TypeVar("AnySection", bound=SettingsSection)
+_CDR_FILE_NAME: Final = "cdr.jsonl"
+_CALL_EVENTS: Final = frozenset(("call_started", "call_ended"))
 
 
 class _LazyValidation:
@@ -98,6 +101,29 @@ class Config(SettingsSection):
         vars(self)["cluster"] = self.cluster.for_node(self.node.id)  # the model is frozen
         return self
 
+    def _apply_default(self, section_name: str, name: str, value: object) -> None:
+        """Give a setting a default that depends on other sections. It stays out of `model_fields_set`."""
+        section = getattr(self, section_name).model_copy()
+        vars(section)[name] = value  # the models are frozen, and a validator must return the same instance
+        vars(self)[section_name] = section
+
+    @model_validator(mode="after")
+    def _derive_dialog_defaults(self) -> Self:
+        """Track dialogs wherever something needs them, and write CDRs wherever calls can cost money.
+
+        Without its record, nothing keeps a party from sending a gateway a REFER or an INVITE for another number.
+        """
+        written = self.dialog.model_fields_set
+        if "enabled" not in written:
+            has_relays = self.media.rtpengine or self.media.table
+            has_call_events = self.webhook.url and _CALL_EVENTS.intersection(self.webhook.events)
+            is_needed = self.gateways or self.auth.enabled or has_relays or has_call_events or written - {"sharing_tag"}
+            self._apply_default("dialog", "enabled", bool(is_needed))
+        if self.dialog.enabled and "cdr_file" not in written and (self.gateways or self.dialog.cdr_tables):
+            directory = self.node.runtime_dir
+            self._apply_default("dialog", "cdr_file", find_durable_path(directory, directory / _CDR_FILE_NAME))
+        return self
+
     @model_validator(mode="after")
     def _replicate_own_database(self) -> Self:
         if leaves_replication_open(self) and can_replicate_by_default(self):
@@ -106,17 +132,19 @@ class Config(SettingsSection):
 
     @model_validator(mode="after")
     def _inherit_sharing_tag(self) -> Self:
-        """If only one of `[dialog]` and `[location]` sets a sharing tag, copy it to the other.
+        """Give `[dialog]` and `[location]` the sharing tag that one of them sets, or else the cluster's only tag.
 
         Calls and registrations use the same virtual IP, so they must fail over together. An anycast
         cluster has no such address, so nothing is copied: without a tag, the nodes share the work.
         """
         tag = self.dialog.sharing_tag or self.location.sharing_tag
-        if tag in self.cluster.sharing_tag_names and not self.cluster.anycast:
+        tags = self.cluster.sharing_tag_names
+        if not tag and len(tags) == 1 and "sharing_tag" not in self.dialog.model_fields_set:
+            tag = tags[0]
+        if tag in tags and not self.cluster.anycast:
             for name, section in (("dialog", self.dialog), ("location", self.location)):
                 if not section.sharing_tag:
-                    # the model is frozen, and a validator must return the same instance
-                    vars(self)[name] = section.model_copy(update={"sharing_tag": tag})
+                    self._apply_default(name, "sharing_tag", tag)
         return self
 
     @property
@@ -161,6 +189,12 @@ class Config(SettingsSection):
     def do_peers_receive_calls(self) -> bool:
         """True if the messages of this node's calls reach a peer while it is down: by anycast or a virtual IP."""
         return self.cluster.anycast or self.dialog.sharing_tag in self.cluster.virtual_ips
+
+    @property
+    def resets_lost_connections(self) -> bool:
+        """True if this node resets the TCP connections of a failed peer when it takes over a sharing tag."""
+        listen = self.listen
+        return bool(self.cluster.sharing_tag_names and (listen.tcp or listen.tls or listen.ws or listen.wss))
 
     @property
     def may_have_cold_standby(self) -> bool:

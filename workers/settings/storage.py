@@ -4,7 +4,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
-from pydantic import Field, StrictBool, StrictStr, model_validator
+from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
 from proxy.storage.backends import backend_for_url
 from proxy.storage.modes import (
@@ -144,11 +144,19 @@ class PartyLogin(SettingsSection):
         return (user + at + domain.lower() if at else str(ip_address(self.party))).encode()
 
 
+def _reject_challenge(value: object) -> object:
+    if value == "challenge":
+        raise ValueError("has been removed: delete the line, and list all hosts of each carrier in its sources")
+    return value
+
+
 class DialogSettings(SettingsSection):
     """Dialog tracking; see docs/dialogs.md."""
 
-    enabled: StrictBool = False
-    """Track dialogs. Required for concurrent call limits, CDRs, maximum call durations and gateway capacities."""
+    enabled: StrictBool = Field(default_factory=bool, examples=[False])
+    """Track dialogs. If omitted, true with gateways, `[auth]`, media relays, call events for the webhook, or any other
+    setting of this section but `sharing_tag`. Set it to false only for a load balancer that bills nothing.
+    """
 
     automatic: Annotated[StrictBool, RELOADABLE] = True
     """Track every call that the policy record-routes. If false, only calls for which it calls
@@ -176,10 +184,10 @@ class DialogSettings(SettingsSection):
     `refuse` responds with 481.
     """
 
-    unknown_senders: Annotated[Literal["challenge", "refuse", "relay"], RELOADABLE] = "challenge"
-    """What happens to a re-INVITE, UPDATE or REFER from an address that its call does not know. `challenge` requires
-    the password of that party's user, but relays the request if the party has none, as with a gateway. `refuse`
-    responds 403 in that case. `relay` checks nothing.
+    unknown_senders: Annotated[Literal["refuse", "relay"], BeforeValidator(_reject_challenge), RELOADABLE] = "refuse"
+    """What happens to a re-INVITE, UPDATE or REFER from an address that its call does not know. `refuse` requires the
+    password of that party's user. A party without one, such as a gateway, gets 403 from outside its own network; see
+    docs/dialogs.md#phones-that-change-their-address. `relay` checks nothing.
     """
 
     renegotiate: Annotated[StrictBool, RELOADABLE] = False
@@ -189,7 +197,8 @@ class DialogSettings(SettingsSection):
 
     sharing_tag: StrictStr = ""
     """One of `[cluster] tags`. The node on which it is active sends pings, enforces timeouts and
-    writes CDRs. Empty: the same as `[location] sharing_tag`; see docs/cluster.md#sharing-tags.
+    writes CDRs. If omitted, `[location] sharing_tag`, or else the cluster's only tag. With `""` in both sections, each
+    call stays with its own node unless the policy gives it a tag; see docs/cluster.md#sharing-tags.
     """
 
     credentials: Annotated[
@@ -208,8 +217,13 @@ class DialogSettings(SettingsSection):
     lamps_show_callers: Annotated[StrictBool, RELOADABLE] = False
     """Include the remote party, and the dialog identifiers needed for call pickup, in BLF notifications."""
 
+    ping_gateway_calls: Annotated[StrictBool, RELOADABLE] = True
+    """Ping both parties of each call with a gateway, unless the policy passes ping flags to `create_dialog()`; see
+    docs/dialogs.md#detecting-dead-calls. Without pings, a call whose BYE is lost is billed until `default_timeout`.
+    """
+
     options_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 30
-    """Interval between in-dialog OPTIONS pings (dialog flag `P` for the caller, `p` for the callee)."""
+    """Interval between in-dialog OPTIONS pings."""
 
     reinvite_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 300
     """Interval between re-INVITE pings (dialog flag `R` for the caller, `r` for the callee)."""
@@ -231,8 +245,14 @@ class DialogSettings(SettingsSection):
     hash_size: Annotated[WholeNumber, Field(ge=1, le=1 << 24)] = 4_096
     """The `hash_size` of an OpenSIPS server that shares the `dialog` table."""
 
-    cdr_file: Annotated[FilePath | None, Field(examples=["/var/lib/sipherd/cdr.jsonl"])] = None
-    """CDR file, which gets one JSON line per ended call; see docs/billing.md#cdr-fields."""
+    cdr_file: Annotated[
+        FilePath | None,
+        BeforeValidator(lambda value: None if value == "" else value),
+        Field(examples=["/var/lib/sipherd/cdr.jsonl"]),
+    ] = None
+    """CDR file, which gets one JSON line per ended call; see docs/billing.md#cdr-fields. If omitted, a server with
+    gateways or `cdr_tables` writes `cdr.jsonl` in `[node] runtime_dir`. `""`: write no CDRs.
+    """
 
     cdr_copies: StrictBool = True
     """In a cluster, keep a copy of every node's CDRs on every node; see docs/billing.md#copies-on-every-node."""
@@ -262,7 +282,7 @@ class DialogSettings(SettingsSection):
         names = self.profiles + self.profiles_no_value
         if len(set(names)) != len(names):
             raise ValueError("profiles and profiles_no_value list a profile twice")
-        if self.cdr_tables and self.cdr_file is None:
+        if self.cdr_tables and self.cdr_file is None and "cdr_file" in self.model_fields_set:
             raise ValueError("cdr_tables needs cdr_file, from which the tables are filled")
         return self
 

@@ -91,9 +91,11 @@ class Layout:
             "storage": {"urls": [database_url]},
             "nat": {"ping": NAT_PING_INTERVAL_S},
         }
-        settings = merge_settings(service, page, own, {"dialog": {"options_ping_interval": self.ping_interval_s}})
+        pings = {"options_ping_interval": self.ping_interval_s, "ping_gateway_calls": False}  # each call chooses them
+        settings = merge_settings(service, page, own, {"dialog": pings})
         if self.is_cold:
-            del settings["cluster"], settings["dialog"]["sharing_tag"]
+            del settings["cluster"]
+            settings["dialog"].pop("sharing_tag", None)
         else:
             self._adapt_cluster(node, settings["cluster"])
         if self.has_own_addresses:

@@ -152,6 +152,7 @@ class DialogRecord:
     end_requested: bytes = declare_optional_field(optional_fields.END_REQUESTED_FIELD)
     address_changes: bytes = declare_optional_field(optional_fields.ADDRESS_CHANGES_FIELD)
     unreachable_since: bytes = declare_optional_field(optional_fields.UNREACHABLE_FIELD)
+    ping_support: bytes = declare_optional_field(optional_fields.PING_SUPPORT_FIELD)
     emergency_mark: bytes = declare_optional_field(optional_fields.EMERGENCY_FIELD)
     media_move: bytes = declare_optional_field(optional_fields.MEDIA_MOVE_FIELD)
     media_before_move: bytes = declare_optional_field(optional_fields.MEDIA_BEFORE_MOVE_FIELD)

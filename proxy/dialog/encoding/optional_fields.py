@@ -94,6 +94,7 @@ ROUTED_TWICE_FIELD: Final = _declare(b"twice", MergeRule.EITHER)  # set if two n
 ADDRESS_CHANGES_FIELD: Final = _declare(b"readdressed")  # see reachability.py
 # since when pings to the callee and to the caller have been undeliverable
 UNREACHABLE_FIELD: Final = _declare(b"unreachable")
+PING_SUPPORT_FIELD: Final = _declare(b"pingable")  # see ping_support.py
 
 # Topology hiding, and this server's own requests
 # an entry per callee tag, and one with an empty name for all callees

@@ -54,6 +54,8 @@ from proxy.dialog.encoding.layout import (
     FLAG_CDR_WRITTEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_HAS_BRIDGE_STATE,
+    FLAG_OPTIONS_PING_CALLEE,
+    FLAG_OPTIONS_PING_CALLER,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
@@ -365,6 +367,13 @@ def _copy_2xx_details_of_leg(winner: bytes, leg_offset: int, loser: bytes, loser
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
         LEG_FLAG_CALLEE_IS_EXTERNAL | LEG_FLAG_GATEWAY | LEG_FLAG_STORE_SDP
     )
+    # Only the node that has seen the 2xx may know that the callee is a gateway, which is pinged by default.
+    flags = get_u32(winner, FLAGS_OFFSET)
+    pings = get_u32(loser, FLAGS_OFFSET) & ~flags & (FLAG_OPTIONS_PING_CALLER | FLAG_OPTIONS_PING_CALLEE)
+    if pings and STATE_DELETED not in (winner[STATE_OFFSET], loser[STATE_OFFSET]):
+        put_u32(draft, FLAGS_OFFSET, flags | pings)
+        due_at = min(get_u32(winner, NEXT_TIMER_CHECK_AT_S_OFFSET), get_u32(loser, NEXT_TIMER_CHECK_AT_S_OFFSET))
+        put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, due_at)
     return immutable_copy(draft)
 
 

@@ -19,10 +19,11 @@ DIALOG_ABANDONED_AFTER_S = 600
 
 @dataclass(frozen=True, slots=True)
 class DialogTimerSettings:
-    """Configured dialog timer intervals, in seconds."""
+    """Configured dialog timer intervals, in seconds, and whether calls with a gateway are pinged by default."""
 
     options_ping_interval_s: int = 30
     reinvite_ping_interval_s: int = 300
     cancel_2xx_race_timeout_s: int = 5
     ended_dialog_retention_s: int = 5
     reconnect_grace_s: int = 60
+    pings_gateway_calls: bool = True

@@ -6,7 +6,10 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import StrOrBytes
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
+from proxy.dialog.encoding.optional_fields import PING_SUPPORT_FIELD
+from proxy.dialog.legs.ping_support import BOTH_SUPPORT_PINGS
 from proxy.dialog.rules import parse_dialog_flag_letters
+from proxy.dialog.timers.deadlines import PING_FLAGS
 from proxy.features.dialog_tracking.call_setup.admission import admit_untracked_call
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.failover.limit_recheck import SplitBrainCallProber
@@ -39,6 +42,8 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, sharing
         return False
     if forwarding.dialog is not None:
         forwarding.dialog.cancelled = request.cancelled
+        if bits and bits & PING_FLAGS:
+            forwarding.dialog.queue_optional_field_for_next_write(PING_SUPPORT_FIELD, BOTH_SUPPORT_PINGS)
         fork = request.fork  # the fork of a failed `relay()`, which may have been the policy's last
         if fork is not None and fork.final_status:
             calls.on_invite_rejected(forwarding, fork.final_status)

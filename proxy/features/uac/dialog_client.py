@@ -40,6 +40,7 @@ from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
 
 STATUS_OK = 200
+_PING_METHODS = ("OPTIONS", "INFO")
 _BYE_TO_LOCAL_UAS_DELAY_S = 0.1
 
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
@@ -187,10 +188,10 @@ class DialogClient:
     def _resend_with_credentials(self, request: DialogRequest, response: Message, client: Transaction) -> bool:
         """Resend a challenged request with credentials. Return False if it is not resent.
 
-        An OPTIONS ping is not resent, because the challenge already shows that the party is up.
+        A ping is not resent, because the challenge already shows that the party is up.
         """
         party = self.load_owned_party(request.recipient.reference)
-        if party is None or request.method == "OPTIONS":
+        if party is None or request.method in _PING_METHODS:
             return False
         digest = request.digest_client or create_digest_client(self.worker, party, client)
         if digest is None or not digest.accept_challenge(response):

@@ -31,6 +31,7 @@ from proxy.dialog.encoding.optional_fields import DEPENDENT_LEGS_FIELD, UNREACHA
 from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET, CallPartyReference
 from proxy.dialog.feature_state.bridged import is_being_transferred
 from proxy.dialog.legs.cseq_shift import allocate_cseq
+from proxy.dialog.legs.ping_support import may_lack_ping_support
 from proxy.dialog.legs.reachability import put_unreachable_since
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.replication.replication_wait import RecentlySeenMessages
@@ -233,6 +234,21 @@ class InDialogSender(ByeSender):
         request.on_accepted = ping.on_accepted
         self.send(request)
 
+    def _confirm_failed_ping(self, party: Party | None, reason: EndReason) -> bool:
+        """Send an empty INFO (RFC 2976 §2.2) to a party whose failed ping may only mean that it lacks OPTIONS.
+
+        Return False if the failed ping needs no confirmation.
+        """
+        if party is None or not party.dialog.is_live or not may_lack_ping_support(party):
+            return False
+        is_hanging_up = self.worker.features[CallTracker].byes.has_pending_bye(party.dialog)
+        if party.is_in_call and not is_hanging_up and (cseq := party.update(allocate_cseq)):
+            ping = _Ping(self, party, reason)
+            request = DialogRequest(party, "INFO", cseq, ping.on_status)
+            request.on_undeliverable, request.on_no_response = ping.on_undeliverable, ping.on_no_response
+            self.send(request)
+        return True
+
     def _on_repeated_ping_status(self, party: Party, status: int) -> None:
         self._on_party_status(party, EndReason.PING_TIMEOUT, party.dialog.sharing_tag_epoch(), status)
 
@@ -413,7 +429,7 @@ class InDialogSender(ByeSender):
 
 
 class _Ping:
-    """The callbacks of one ping or session refresh."""
+    """The callbacks of one ping or session refresh. `cseq` is 0 unless it is an OPTIONS."""
 
     def __init__(self, sender: InDialogSender, party: Party, reason: EndReason, cseq: int = 0) -> None:
         self.sender, self.party, self.reason, self.cseq = sender, party, reason, cseq
@@ -426,6 +442,11 @@ class _Ping:
     def on_status(self, status: int) -> None:
         dialog = self.sender.load_owned_dialog(self.party.dialog.key)
         party = None if dialog is None else dialog.find_party(self.party.callee_tag, self.party.is_caller)
+        if self.cseq and party is not None:
+            if status in DIALOG_GONE_STATUSES and self.sender._confirm_failed_ping(party, self.reason):
+                return
+            if 200 <= status < 300 and party.dialog.is_live and may_lack_ping_support(party):
+                self.sender._repeater.store_ping_support(party)
         self.sender._on_party_status(party, self.reason, self.sent_epoch, status)
 
     def on_undeliverable(self) -> None:
@@ -435,6 +456,8 @@ class _Ping:
         self.sender._on_ping_unanswered(
             self.party.reference, self.reason, self.sent_epoch, self.sent_at_ms, has_timed_out
         )
+        if self.cseq and not has_timed_out:
+            self.sender._confirm_failed_ping(self.sender.load_owned_party(self.party.reference), self.reason)
 
     def on_overdue(self) -> None:
         self.is_overdue = True

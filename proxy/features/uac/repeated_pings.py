@@ -15,6 +15,7 @@ from proxy.core.next_hop.moved_phones import find_moved_party
 from proxy.core.probes import PendingProbes, Probe
 from proxy.dialog.billing.last_seen import decides_billed_time, store_last_seen
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.legs.ping_support import put_ping_support
 from proxy.dialog.timers.deadlines import next_deadline_besides_options_pings
 from proxy.dialog.timers.ping_round import PingRound, allocate_next_round
 from proxy.dialog.tracker import DialogTracker
@@ -183,6 +184,16 @@ class PingRepeater:
         """Record that the gateway still has the call. The next round can be repeated in spite of this write."""
         call, cas_token, reload_count = self._find(dialog.key), dialog.cas_token, dialog.reload_count
         store_last_seen(dialog)
+        self._keep_round(call, dialog, cas_token, reload_count)
+
+    def store_ping_support(self, party: Party) -> None:
+        """Record that a party accepts pings. The next round can be repeated in spite of this write."""
+        dialog = party.dialog
+        call, cas_token, reload_count = self._find(dialog.key), dialog.cas_token, dialog.reload_count
+        party.update(put_ping_support)
+        self._keep_round(call, dialog, cas_token, reload_count)
+
+    def _keep_round(self, call: _PingedCall | None, dialog: Dialog, cas_token: int, reload_count: int) -> None:
         if call is not None and call.cas_token == cas_token and dialog.reload_count == reload_count:
             call.cas_token = dialog.cas_token
 

@@ -196,9 +196,7 @@ def test_another_user_cannot_take_a_ringing_leg(tmp_path):
     assert forge(run, run.bob.legs[0], "UPDATE") == 403
 
 
-@pytest.mark.parametrize(
-    ("mode", "statuses"), [("refuse", [403, 403]), ("challenge", [403, 200]), ("relay", [200, 200])]
-)
+@pytest.mark.parametrize(("mode", "statuses"), [("refuse", [403, 403]), ("relay", [200, 200])])
 def test_setting_decides_on_unknown_senders_for_a_phone_and_a_gateway(tmp_path, mode, statuses):
     run = start(tmp_path)
     run.node.worker.features[LegGuard].mode = mode

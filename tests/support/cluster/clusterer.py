@@ -35,7 +35,7 @@ def config(config: Config) -> Config:
         "further": [SECOND_CLUSTER],
     }
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    return Config.model_validate({**sections, "cluster": cluster})
+    return Config.model_validate({**sections, "dialog": {"sharing_tag": ""}, "cluster": cluster})
 
 
 class Clusterer:

@@ -13,11 +13,11 @@ class LegGuard(Feature):
     """Has the sender of an in-dialog request verified before the policy runs, if its address is unknown."""
 
     def __init__(self) -> None:
-        self.mode = "challenge"  # `[dialog] unknown_senders`
+        self.mode = "refuse"  # `[dialog] unknown_senders`
 
     def on_in_dialog_request(self, forwarding_state: ForwardingState, policy: PolicyHandler) -> PolicyHandler:
         """Return the handler for a request. A BYE is not verified, because billing must stop at once."""
         if forwarding_state.message.method == "BYE" or self.mode == "relay":
             return policy
         party = find_claimed_party(forwarding_state)
-        return policy if party is None else partial(verify_sender, party, self.mode == "refuse", policy)
+        return policy if party is None else partial(verify_sender, party, policy)

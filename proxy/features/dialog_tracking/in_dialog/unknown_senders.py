@@ -5,6 +5,9 @@ The Call-ID, the tags and the Route prove nothing: the other party knows them, a
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
+from ipaddress import ip_address, ip_network
 from typing import Final
 
 from proxy.core.forwarding import ForwardingState
@@ -12,6 +15,7 @@ from proxy.core.hooks import PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_AS_WRONG_USER
+from proxy.dialog.legs.nat import host_of
 from proxy.dialog.view import Party
 from proxy.features.access.parties import may_act_as
 from proxy.features.access.payers import user_for_aor
@@ -27,6 +31,9 @@ from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.counters import AUTH_USER_MISMATCHES
 
 _REDIRECTING_METHODS: Final = ("INVITE", "UPDATE", "REFER")
+_PREFIX_LENGTH_BY_IP_VERSION: Final = {4: 24, 6: 64}
+_URI_HOST_PATTERN: Final = re.compile(rb"sips?:(?:[^@<>,]*@)?(\[[^\]]+\]|[^:;>,]+)")
+_SDP_HOST_PATTERN: Final = re.compile(rb"\nc=IN IP[46] (\S+)")
 
 
 def find_claimed_party(request: ForwardingState) -> Party | None:
@@ -55,18 +62,20 @@ def _is_from_trusted_hop(request: ForwardingState) -> bool:
     return is_own or is_from_peer or trusted.is_trusted_source(source)
 
 
-async def verify_sender(party: Party, is_strict: bool, policy: PolicyHandler, request: ProxyRequest) -> None:
+async def verify_sender(party: Party, policy: PolicyHandler, request: ProxyRequest) -> None:
     """Run the policy if a request has the credentials of a party's user, and otherwise challenge or reject it.
 
-    If the party has no password, its request passes unless `is_strict` is True.
+    A party without a password must be in its own network. But a server without authentication, such as an edge proxy,
+    leaves a phone's request to the backend that receives it and can challenge it.
     """
     auth, aor = request.worker.features.get(Authentication), find_user_of(request.worker.registrar.rules.domains, party)
     owner = user_for_aor(request.worker, aor)
     if auth is None or not aor or not await _has_password(auth, owner):
-        if is_strict:
-            _reject(request, b"")
-        else:
+        is_for_backend = auth is None and not party.is_gateway() and party.other.is_gateway()
+        if is_for_backend or _is_in_network_of(party, request.source.host):
             await policy(request)
+        else:
+            _reject(request, b"")
         return
     if not request.ensure_transaction():  # it absorbs the ACK for the challenge
         return
@@ -79,6 +88,20 @@ async def verify_sender(party: Party, is_strict: bool, policy: PolicyHandler, re
     else:
         request.worker.counters.add(AUTH_USER_MISMATCHES, 1)
         _reject(request, user.aor)
+
+
+def _is_in_network_of(party: Party, host: bytes) -> bool:
+    """Return True if `host` shares a network with a party's signalling or media, as a carrier's other SBC does."""
+    if host == host_of(party.other.address) != host_of(party.address):
+        return False
+    source = ip_address(host.decode().strip("[]"))
+    network = ip_network((source, _PREFIX_LENGTH_BY_IP_VERSION[source.version]), strict=False)
+    named_hosts = _URI_HOST_PATTERN.findall(party.contact + b"," + party.route_set)
+    for own_host in (host_of(party.address), *named_hosts, *_SDP_HOST_PATTERN.findall(party.sdp)):
+        with suppress(ValueError):  # a host name
+            if ip_address(own_host.decode("latin-1").strip("[]")) in network:
+                return True
+    return False
 
 
 async def _has_password(auth: Authentication, user: User) -> bool:

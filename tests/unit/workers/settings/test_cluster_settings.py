@@ -86,7 +86,7 @@ def test_enabled_features_are_replicated(tmp_path):
     ],
 )
 def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
-    pair = PAIR + 'tags = { vip = "backup" }\n'
+    pair = PAIR + 'tags = { vip = "backup", other = "backup" }\n'
     assert not load_config_text(tmp_path, pair).is_data_kind_replicated(content)
     assert load_config_text(tmp_path, pair + text).is_data_kind_replicated(content)
 

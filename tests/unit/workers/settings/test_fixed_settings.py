@@ -32,7 +32,6 @@ from workers.runtime.dialogs import (
     enable_dialog_tracking,
 )
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
-from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.routing_rules import (
     apply_worker_limits,
     build_auth_rules,
@@ -478,14 +477,3 @@ def test_anycast_nodes_identify_themselves(config, context):
     assert not any(identification())
     context.config = with_setting(config, "cluster", "anycast", True)
     assert all(identification())
-
-
-@pytest.mark.parametrize(("old_tag", "is_anycast", "errors"), [("", False, 0), ("other", False, 1), ("", True, 1)])
-@pytest.mark.parametrize("section", ["dialog", "location"])
-def test_upgrade_accepts_inherited_sharing_tag(config, section, old_tag, is_anycast, errors):
-    config = with_setting(config, "cluster", "anycast", is_anycast)
-    for name in ("dialog", "location"):
-        config = with_setting(config, name, "sharing_tag", "vip")
-    running = restart_only_settings(config)
-    running[section]["sharing_tag"] = old_tag
-    assert len(restart_required_errors(running, config)) == errors
