@@ -49,11 +49,12 @@ def import_table(table: SharedHashTable, state: TableState) -> None:
 def _iter_records(table: SharedHashTable) -> Iterator[StoredRecord]:
     for batch in iter_batches(table.scan, _RECORDS_PER_BATCH):
         for key, _ in batch:
-            if (record := _read_record(table, key)) is not None:
+            if (record := read_stored_record(table, key)) is not None:
                 yield record
 
 
-def _read_record(table: SharedHashTable, key: bytes) -> StoredRecord | None:
+def read_stored_record(table: SharedHashTable, key: bytes) -> StoredRecord | None:
+    """Return a record of a table that may be in use, or None if the key is absent."""
     while True:
         payload, cas_token = table.read_with_cas_token(key)
         if payload is None:

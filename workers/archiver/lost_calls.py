@@ -1,6 +1,6 @@
 """Detects that a node has lost calls before they got their CDRs, as in a power cut that no peer has survived.
 
-The dialog table is not synced to the disk. If it has lost records, only a peer that ran at that moment has the calls.
+The journal restores only the calls that were answered a second before. Only a peer that ran then has the others.
 """
 
 from __future__ import annotations

@@ -24,9 +24,11 @@ from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
 from workers.settings.cluster_rules import clusters_sharing_profile_counts, gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import monotonic_ms, wall_ms
+from workers.tables.dialog_journal import replay_journal
 from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 from workers.tables.persistent import open_persistent_table
 
@@ -45,6 +47,7 @@ def make_dialog_timer_settings(settings: DialogSettings) -> DialogTimerSettings:
         cancel_2xx_race_timeout_s=settings.race_condition_timeout,
         ended_dialog_retention_s=settings.delete_delay,
         reconnect_grace_s=settings.reconnect_grace,
+        pings_gateway_calls=settings.ping_gateway_calls,
     )
 
 
@@ -55,6 +58,8 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
         return None
     table = open_persistent_table(context, _DIALOGS_FILE, DialogTable, settings.capacity)
     table.arena.cache_as_single_pages()
+    replay_journal(context, table)
+    set_intact_since_timestamp_if_unset(table, time.time())
     table.reseed_dialog_id_generator(int(time.time()))
     table.set_opensips_hash_size(opensips_hash_size(settings))
     Outage(table).on_server_start(wall_ms())

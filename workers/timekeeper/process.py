@@ -35,6 +35,7 @@ from workers.runtime.health_problems import publish_fill_levels
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
+from workers.timekeeper.dialog_journal import create_dialog_journal
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateway_quality import GatewayQualitySampler
 from workers.timekeeper.gateways import GatewayHealthMonitor
@@ -65,6 +66,7 @@ def run(process_context: ChildProcessContext) -> int:
     history = EventHistoryWriter(process_context)
     sweeper = TableSweeper(process_context, history)
     dialogs = DialogMaintenance(process_context, history)
+    journal = create_dialog_journal(process_context)
     gateways = GatewayHealthMonitor(process_context, history)
     gateway_quality = GatewayQualitySampler(process_context, history.gateway_durations_ms, gateways.list_gateway_names)
     cdr_probe = CdrFileHealthCheck(process_context)
@@ -86,6 +88,8 @@ def run(process_context: ChildProcessContext) -> int:
             history.tick(now, wall_ms)
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
+            if journal is not None:
+                journal.tick(now)
             gateway_quality.tick(wall_ms)
             cdr_probe.tick(now)
             relay_probe.tick(gateways.list_media_relays())
@@ -104,6 +108,8 @@ def run(process_context: ChildProcessContext) -> int:
 
     exit_code = run_periodic_loop(process_context, tick)
     gateway_quality.sample(int(time.time() * 1_000))
+    if journal is not None:
+        journal.tick(time.monotonic())
     return exit_code
 
 
