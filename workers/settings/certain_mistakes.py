@@ -29,6 +29,7 @@ def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
     """Yield the path of each mistaken setting, with a message that names the remedy."""
     yield from _find_published_secrets(config)
     yield from _find_ignored_policy(config)
+    yield from _find_ambiguous_sharing_tag(config)
     yield from _find_unreplicated_users(config)
     for message in config.streams.websocket_origin_errors:
         yield ("streams", "origins"), message.removesuffix(".")
@@ -76,6 +77,15 @@ def _find_unreplicated_users(config: Config) -> Iterator[SettingProblem]:
     if tables and config.auth.enabled and "subscriber" not in tables:
         remedy = f'write "+{tables[0]}" to add a table to the default ones'
         yield ("cluster", "provisioned"), f"[cluster] provisioned omits the users, {risk}: {remedy}"
+
+
+def _find_ambiguous_sharing_tag(config: Config) -> Iterator[SettingProblem]:
+    dialog, tags = config.dialog, config.cluster.sharing_tag_names
+    is_decided = dialog.sharing_tag or "sharing_tag" in dialog.model_fields_set
+    if dialog.enabled and tags and not is_decided and not config.cluster.anycast:
+        choices = " or ".join(f'"{tag}"' for tag in tags)
+        remedy = f'set it to {choices}, or to "" if the policy gives each call its tag'
+        yield ("cluster", "tags"), f"without [dialog] sharing_tag, no node writes a failed node's CDRs: {remedy}"
 
 
 def _find_gateway_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:

@@ -121,14 +121,8 @@ def _check_sharing_tags(config: Config) -> Iterator[SettingProblem]:
 
 def find_cluster_config_warnings(config: Config) -> Iterator[str]:
     """Yield warnings about cluster settings that are valid but probably unintended."""
-    tags = config.cluster.sharing_tag_names
     if config.cluster.witness and not config.cluster.virtual_ips:
         yield "[cluster] witness has no effect, because no sharing tag has an address"
-    if tags and config.dialog.enabled and not config.dialog.sharing_tag:
-        yield (
-            f'[dialog] has no sharing_tag, such as "{tags[0]}": if a node fails, no other node '
-            "ends its calls or writes their CDRs"
-        )
 
 
 def _check_node_cluster_settings(config: Config) -> Iterator[SettingProblem]:

@@ -44,9 +44,14 @@ def _find_volatile_file_warnings(config: Config) -> Iterator[str]:
     if not runtime_dir.is_relative_to(VOLATILE_ROOT):
         return
     is_clustered = config.cluster.is_clustering_enabled
+    if not find_durable_path(runtime_dir, runtime_dir / "any").is_relative_to(VOLATILE_ROOT):
+        return
     if config.dialog.enabled and not is_clustered:
-        yield f"{runtime_dir} is in memory, and there is no peer, so a reboot loses the CDRs of calls in progress"
-    if is_clustered and find_durable_path(runtime_dir, runtime_dir / "any").is_relative_to(VOLATILE_ROOT):
+        yield (
+            f"{runtime_dir} is in memory, and there is no peer, so a reboot loses the CDRs of calls in progress: "
+            "use /run/sipherd, and create /var/lib/sipherd for their journal"
+        )
+    if is_clustered:
         yield (
             f"{runtime_dir} is in memory, so a reboot ends maintenance and deletes the versions of `cluster apply`: "
             "use /run/sipherd, and create /var/lib/sipherd for those"

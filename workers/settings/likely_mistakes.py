@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 _TLS_PORT: Final = 5061
-_DIALOG_EVENTS: Final = frozenset(("call_started", "call_ended"))
 
 
 def find_likely_mistakes(config: Config) -> Iterator[str]:
@@ -28,34 +27,18 @@ def find_likely_mistakes(config: Config) -> Iterator[str]:
         for name, gateway in gateway_set.members.items():
             for problem in (*_credential_mistakes(gateway), *_address_mistakes(gateway)):
                 yield f"[gateways.{set_name}] {name}: {problem}"
-    yield from _large_invite_mistakes(config)
     domains = [name for name in config.node.domains if not name.startswith(("localhost", "127.", "example."))]
     if domains and config.listen.by_transport == ListenSettings.model_construct().by_transport:
         yield f"[listen] udp is the default, 127.0.0.1, so phones on other hosts cannot reach {domains[0]}"
     cdr_file = config.dialog.cdr_file
     if cdr_file and not os.path.isdir(cdr_file.parent) and not config.node.runtime_dir.is_relative_to(cdr_file.parent):
         yield f"[dialog] cdr_file cannot be written: create the directory {cdr_file.parent}"
-    if config.webhook.url and not config.dialog.enabled and _DIALOG_EVENTS.intersection(config.webhook.events):
-        yield "[webhook] gets no call_started or call_ended without [dialog] enabled = true: enable it, or set events"
 
 
 def find_likely_policy_mistakes(config: Config, identifiers: frozenset[str]) -> Iterator[str]:
     """Yield the warnings that depend on the `identifiers` which the policy mentions."""
     if config.dialog.cdr_file and not config.dialog.automatic and "create_dialog" not in identifiers:
         yield "[dialog] cdr_file misses calls, because automatic is false and the policy never calls create_dialog()"
-
-
-def _large_invite_mistakes(config: Config) -> Iterator[str]:
-    """Yield a warning if a pair switches to TCP only by default, which not every carrier's ringing calls survive."""
-    if not (config.cluster.sharing_tag_names and config.listen.tcp) or "udp_bytes" in config.streams.model_fields_set:
-        return
-    sets = config.gateways.values()
-    uris = [parse_uri(gateway.next_hop_uri.encode()) for each in sets for gateway in each.members.values()]
-    if any(each.table for each in sets) or any(uri.scheme == b"sip" and not uri.transport for uri in uris):
-        yield (
-            "large INVITEs go to gateways over TCP, where a failover can end a ringing call: "
-            f"set [streams] udp_bytes = 0, or {config.streams.udp_bytes} to keep that"
-        )
 
 
 def _credential_mistakes(gateway: GatewaySettings) -> Iterator[str]:

@@ -1,4 +1,5 @@
 """Settings that a release has removed. A section lists them in the class variable `removed_settings`.
+A key such as `name = "value"` stands for a value that has been removed.
 
 A server does not start with one. Other commands skip them, so that an older backup can still be restored.
 """
@@ -16,6 +17,7 @@ def find_removed_settings(data: dict[str, Any]) -> Iterator[SettingProblem]:
     """Yield the section and name of each removed setting in a parsed file, with a message that says what to do."""
     for section, field in Config.model_fields.items():
         values = data.get(section)
-        for name, remedy in getattr(field.annotation, "removed_settings", {}).items():
-            if isinstance(values, dict) and name in values:
-                yield (section, name), f"[{section}] {name} has been removed: {remedy}"
+        for setting, remedy in getattr(field.annotation, "removed_settings", {}).items():
+            name = setting.partition(" ")[0]
+            if isinstance(values, dict) and name in values and setting in (name, f'{name} = "{values[name]}"'):
+                yield (section, name), f"[{section}] {setting} has been removed: {remedy}"

@@ -2,7 +2,7 @@
 
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
@@ -144,14 +144,12 @@ class PartyLogin(SettingsSection):
         return (user + at + domain.lower() if at else str(ip_address(self.party))).encode()
 
 
-def _reject_challenge(value: object) -> object:
-    if value == "challenge":
-        raise ValueError("has been removed: delete the line, and list all hosts of each carrier in its sources")
-    return value
-
-
 class DialogSettings(SettingsSection):
     """Dialog tracking; see docs/dialogs.md."""
+
+    removed_settings: ClassVar[dict[str, str]] = {
+        'unknown_senders = "challenge"': "delete the line, and list all hosts of each carrier in its sources"
+    }
 
     enabled: StrictBool = Field(default_factory=bool, examples=[False])
     """Track dialogs. If omitted, true with gateways, `[auth]`, media relays, call events for the webhook, or any other
@@ -184,7 +182,7 @@ class DialogSettings(SettingsSection):
     `refuse` responds with 481.
     """
 
-    unknown_senders: Annotated[Literal["refuse", "relay"], BeforeValidator(_reject_challenge), RELOADABLE] = "refuse"
+    unknown_senders: Annotated[Literal["refuse", "relay"], RELOADABLE] = "refuse"
     """What happens to a re-INVITE, UPDATE or REFER from an address that its call does not know. `refuse` requires the
     password of that party's user. A party without one, such as a gateway, gets 403 from outside its own network; see
     docs/dialogs.md#phones-that-change-their-address. `relay` checks nothing.

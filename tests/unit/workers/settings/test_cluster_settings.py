@@ -13,7 +13,6 @@ from workers.settings.cluster import is_zeromq_curve_key, parse_cluster_url, rea
 from workers.settings.cluster_rules import (
     build_cluster_protocol_settings,
     clusters_sharing_profile_counts,
-    find_cluster_config_warnings,
     gateway_quota_cluster_id,
 )
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS, TABLE_IDS_UNKNOWN_TO_V0_1
@@ -254,14 +253,6 @@ def test_one_sharing_tag_covers_dialogs_and_registrations(tmp_path, text, dialog
     config = load_config_text(tmp_path, PAIR + 'tags = { vip = "backup", b = "backup" }\n' + text)
     assert (config.dialog.sharing_tag, config.location.sharing_tag) == (dialog, location)
     assert config.is_data_kind_replicated("waking") == bool(location)
-
-
-def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
-    tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
-    (warning,) = find_cluster_config_warnings(load_config_text(tmp_path, PAIR + tags + dialog))
-    assert warning.startswith('[dialog] has no sharing_tag, such as "vip": ')
-    for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
-        assert not [*find_cluster_config_warnings(load_config_text(tmp_path, text))]
 
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])

@@ -44,9 +44,9 @@ PAIR = (
 # A configuration, a part of its warning, and the replacement that corrects it.
 MISTAKES = [
     (
-        '[dialog]\ncdr_file = "c"\n',
+        '[dialog]\ncdr_file = "c"\nenabled = false\n',
         "cdr_file has no effect without [dialog] enabled = true",
-        ("]", "]\nenabled = true"),
+        ("false", "true"),
     ),
     (
         f'{TRUNK}uri = "sip:a.test"\nuser = "u"\npassword = "p"',
@@ -55,16 +55,10 @@ MISTAKES = [
     ),
     (f'{TRUNK}uri = "sip:a.test"\nregister_seconds = 60', "no account", ("60", '60\naor = "sip:u@a.test"')),
     (f'{TRUNK}uri = "sip:a.test:5061"', "port of TLS", ("5061", "5061;transport=udp")),
-    (
-        f'[node]\nsecret = "{"9f3c" * 16}"\n[listen]\ntcp = ["127.0.0.1"]\n{PAIR}{TRUNK}uri = "sip:a.test"',
-        "a failover can end a ringing call",
-        ("[dialog]", "[streams]\nudp_bytes = 0\n[dialog]"),
-    ),
     ('[dialog]\ncdr_file = "none/c"', "create the directory", ("none", "var")),
     ("[flood]\nwrong_passwords = 9\n", "wrong_passwords has no effect", ("9\n", f'9\n{TRUNK}uri = "sip:a.test"')),
     ("[gateways.out]", "has no gateways", ("]", '.members]\nnorth = { uri = "sip:a.test" }')),
     ('[node]\ndomains = ["a.test"]', "cannot reach a.test", ("[node]", '[listen]\nudp = ["192.0.2.1"]\n[node]')),
-    ('[webhook]\nurl = "http://a.test"', "no call_started", ("]", ']\nevents = ["registered"]')),
     ('[dialog]\nenabled = true\ncdr_file = "c"\nautomatic = false', "misses calls", ("false", "true")),
     ('[media]\nrtpengine = ["127.0.0.1:2223"]', "never calls anchor_media()", ('"127.0.0.1:2223"', "")),
 ]

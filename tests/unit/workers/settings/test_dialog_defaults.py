@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.workers.config_files import load_config_text
+from workers.settings.certain_mistakes import find_certain_mistakes
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
+from workers.settings.removed import find_removed_settings
 from workers.tables import runtime_dir
 
 GATEWAYS = '[gateways.carriers.members]\nnorth = { uri = "sip:192.0.2.50" }\n'
@@ -51,6 +53,28 @@ def test_default_cdr_file_stays_on_disk_if_the_tables_are_in_memory(tmp_path, mo
 def test_only_sharing_tag_applies_to_calls_and_registrations(tmp_path, text, tag):
     config = load_config_text(tmp_path, PAIR + text + GATEWAYS)
     assert (config.dialog.sharing_tag, config.location.sharing_tag) == (tag, tag)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_mistake"),
+    [
+        (GATEWAYS, True),
+        ("", False),
+        ("anycast = true\n" + GATEWAYS, False),
+        (GATEWAYS + '[dialog]\nsharing_tag = ""', False),
+        (GATEWAYS + '[location]\nsharing_tag = "b"', False),
+    ],
+)
+def test_one_of_several_sharing_tags_must_be_chosen(tmp_path, text, is_mistake):
+    config = load_config_text(tmp_path, PAIR + 'tags = { a = "backup", b = "backup" }\n' + text)
+    assert ['"a" or "b"' in message for _, message in find_certain_mistakes(config)] == [True] * is_mistake
+
+
+@pytest.mark.parametrize("value", ["challenge", "relay"])
+def test_removed_value_is_reported_but_its_file_still_loads(tmp_path, value):
+    problems = [*find_removed_settings({"dialog": {"unknown_senders": value}})]
+    loaded = load_config_text(tmp_path, f'[dialog]\nunknown_senders = "{value}"').dialog.unknown_senders
+    assert (len(problems), loaded) == ((1, "refuse") if value == "challenge" else (0, "relay"))
 
 
 def test_live_upgrade_applies_the_new_defaults_but_a_reload_cannot(tmp_path):

@@ -589,9 +589,10 @@ def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
     script, file = tmp_path / "policy.py", tmp_path / "s.toml"
     script.write_text("async def on_request(request):\n    await request.relay_to('north')\n")
     gateways = '[gateways.north.members]\nn = { uri = "sip:192.0.2.50" }\n'
-    file.write_text('[routing]\nscript = "policy.py"\n' + gateways)
+    settings = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = false\n'
+    file.write_text(settings + gateways)
     config = load_config(file)
-    file.write_text('[routing]\nscript = "policy.py"\n')
+    file.write_text(settings)
     with pytest.raises(ConfigError, match=r"policy.py:2: relay_to\(\): there is no \[gateways.nor"):
         load_config_revision(config)
 

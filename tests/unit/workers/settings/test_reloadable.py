@@ -72,7 +72,9 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
     ("dialog", "reconnect_grace", 17): (lambda w: w.dialog_tracker.store.rules.timer_settings.reconnect_grace_s, 17),
     ("dialog", "reinvite_ping_interval", 301): (
         lambda w: w.dialog_tracker.store.rules.timer_settings.reinvite_ping_interval_s, 301),
-    ("dialog", "unknown_senders", "refuse"): (lambda w: w.features[LegGuard].mode, "refuse"),
+    ("dialog", "ping_gateway_calls", False): (
+        lambda w: w.dialog_tracker.store.rules.timer_settings.pings_gateway_calls, False),
+    ("dialog", "unknown_senders", "relay"): (lambda w: w.features[LegGuard].mode, "relay"),
     ("dialog", "when_full", "refuse"): (
         lambda w: w.dialog_tracker.store.rules.refuse_when_full,
         True,

@@ -102,7 +102,7 @@ def test_child_that_blocks_after_the_commit_is_named_and_applies_it_later():
 def test_long_list_of_changes_is_truncated():
     """The full list would not fit into the shared status page."""
     world, names = World(), [f"customer-{number:03}".ljust(64, "x") for number in range(500)]
-    config = Config.model_validate({"gateways": {name: {} for name in names}})
+    config = Config.model_validate({"dialog": {"enabled": False}, "gateways": {name: {} for name in names}})
     world.request_reload(ConfigRevision(config, NEW_CODE))
     world.finish_reload()
     expected = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])

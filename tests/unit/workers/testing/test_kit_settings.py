@@ -237,7 +237,7 @@ def test_kit_registers_contacts_and_reports_misuse(kit):
     with pytest.raises(SipherdError, match="routes refer to unknown gateway south"):
         kit(gateways={"a": {"members": {"n": {"uri": "sip:n"}}}}, routes={"49": ["n", "south"]})
     with pytest.raises(SipherdError, match="counting calls needs profiles"):
-        kit('[gateways.a.members]\nn = { uri = "sip:n" }\n').gateway("n", calls=1)
+        kit('[gateways.a.members]\nn = { uri = "sip:n" }\n[dialog]\nenabled = false').gateway("n", calls=1)
 
 
 def policy_replying(expression: str, before: str = "pass") -> str:
