@@ -122,7 +122,7 @@ spec:
             - { name: configuration, mountPath: /etc/sipherd }
             - { name: keys, mountPath: /etc/sipherd-keys }
             - { name: state, mountPath: /var/lib/sipherd }
-        # `restartPolicy` makes the next two sidecars, which start before the server and stop after it.
+        # `restartPolicy` makes the next three sidecars, which start before the server and stop after it.
         - name: rtpengine
           image: &sidecar_image registry.example.com/sipherd-ha:1.4.0
           restartPolicy: Always
@@ -142,6 +142,19 @@ spec:
           resources:
             requests: { cpu: 250m, memory: 128Mi }
           securityContext: *unprivileged
+          volumeMounts: *mounts
+        # After a failover, it resets the connections of phones behind NAT. Only root gets added capabilities.
+        - name: reset-helper
+          image: *image
+          restartPolicy: Always
+          args: [reset-helper]
+          env: *env
+          resources:
+            requests: { cpu: 10m, memory: 64Mi }
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL], add: [NET_RAW] }
           volumeMounts: *mounts
         # The container ends if either of its programs does, because keepalived must not act on an old health status.
         - name: keepalived

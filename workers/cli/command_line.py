@@ -394,7 +394,7 @@ def report_server_health(config: Path, watch: bool, tag: str | None, priority: b
 
 @register_subcommand("reset-helper", CONFIG_ARGUMENT)
 def serve_raw_sockets(config: Path) -> None:
-    """Run the service for [streams] takeover_reset = "ack". It needs CAP_NET_RAW."""
+    """Run the service that lets a pair reset the connections of phones behind NAT. It needs CAP_NET_RAW."""
     from workers.streams.takeover.raw_sockets import run_reset_helper
 
     run_reset_helper(config)

@@ -21,7 +21,6 @@ from workers.settings.cluster import CLUSTER_PORT, parse_cluster_url
 from workers.settings.file import load_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
 from workers.settings.own_database import has_local_databases
-from workers.settings.sandbox import Sandbox
 from workers.settings.secret_values import FILE_PREFIX, NeededSecrets
 from workers.settings.sections import Config
 from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
@@ -44,7 +43,6 @@ def init_cluster(
     text, directory, own_ip = read_config_text(path), config.path.parent, nodes[config.node.id].host
     changes = [*_move_listeners(config, virtual_ip), *_list_cluster_settings(config, nodes, virtual_ip)]
     changes += [("cluster", "witness", json.dumps(witness, ensure_ascii=False))] * bool(witness)
-    changes += [("streams", "takeover_reset", '"ack"')] * _can_reset_through_nat(config, SystemdUnits())
     copies = NodeFiles(directory, config.node.runtime_dir)
     with changing_files(config.node.runtime_dir, copies.create_copy_directory) as files:
         if config.node.secret in (None, *PUBLIC_EXAMPLE_SECRETS):
@@ -144,13 +142,6 @@ def _list_cluster_settings(
     yield "cluster", "seed", "true"
     if has_local_databases(config):
         yield "cluster", "provisioned", "true"
-
-
-def _can_reset_through_nat(config: Config, units: SystemdUnits) -> bool:
-    """Return True if the pair has connections to reset, systemd can run the helper, and no method has been chosen."""
-    has_streams = any(listeners for transport, listeners in config.listen.by_transport.items() if transport != "udp")
-    has_systemd = units.is_booted and Sandbox(units).runs(config.path)
-    return has_streams and has_systemd and "takeover_reset" not in config.streams.model_fields_set
 
 
 def _find_node_specific_lines(path: Path, text: str, own_ip: str) -> Iterator[str]:

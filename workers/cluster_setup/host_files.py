@@ -101,7 +101,7 @@ class HostFiles:
         for unit, name in RESTART_DROP_IN_BY_UNIT.items():
             if is_needed[unit] and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
                 self.install_drop_in(units, unit, name)
-        needs_helper = config.streams.takeover_reset == "ack" and not units.is_enabled(RESET_UNIT)
+        needs_helper = config.resets_lost_connections and not units.is_enabled(RESET_UNIT)
         if needs_helper and units.is_installed(RESET_UNIT) and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
             units.control("enable", "--quiet", RESET_UNIT)
             self.messages.append(f"Enabled {RESET_UNIT}, which starts with sipherd.")

@@ -139,7 +139,7 @@ class HostSetup:
     def _start_services(self) -> None:
         config, units = load_server_config(self._path), self._units
         check_policy(config)  # an error must not stop a running server
-        needed = [services.RESET_UNIT] * (config.streams.takeover_reset == "ack") + [services.SIPHERD_UNIT]
+        needed = [services.RESET_UNIT] * config.resets_lost_connections + [services.SIPHERD_UNIT]
         if services.has_keepalived_config(units):
             if not units.is_installed(services.KEEPALIVED_UNIT):
                 raise SipherdError("keepalived is not installed: run `apt-get install keepalived`")

@@ -132,10 +132,8 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     },
     "streams": {
         _any_of("listen", "tcp", "tls", "ws", "wss"): """processes connections per_source trusted proxies handshakes
-            idle_seconds unsent_bytes memory_mb takeover_reset takeover_rate""",
-        Requirement(
-            "[cluster] tags", lambda config, _: config.cluster.sharing_tag_names
-        ): "takeover_reset takeover_rate",
+            idle_seconds unsent_bytes memory_mb takeover_rate""",
+        Requirement("[cluster] tags", lambda config, _: config.cluster.sharing_tag_names): "takeover_rate",
         _any_of("listen", "ws", "wss"): "origins",
         Requirement("[listen] tcp", lambda config, own: config.listen.tcp or not own.udp_bytes): "udp_bytes",
     },

@@ -18,7 +18,6 @@ from workers.settings.limits import FloodSettings
 from workers.settings.phones import LocationSettings
 from workers.settings.push import PushSettings
 from workers.settings.storage import DialogSettings, StorageSettings
-from workers.settings.streams import StreamSettings
 
 CLUSTER_CONTENTS_LOCATION: Final = "location"
 CLUSTER_CONTENTS_DIALOGS: Final = "dialogs"
@@ -58,8 +57,8 @@ class ReplicationConfig(Protocol):
         """The `[flood]` section, which enables source bans."""
 
     @property
-    def streams(self) -> StreamSettings:
-        """The `[streams]` section, which can enable the table of TCP handshakes."""
+    def resets_lost_connections(self) -> bool:
+        """True if the node has the table of TCP handshakes."""
 
     @property
     def storage(self) -> StorageSettings:
@@ -81,7 +80,7 @@ def _has_stored_requests(config: ReplicationConfig) -> bool:
 
 
 def _has_key_value_tables(config: ReplicationConfig) -> bool:
-    return len(config.tables) > 0 or config.flood.can_ban or config.streams.takeover_reset == "ack"
+    return len(config.tables) > 0 or config.flood.can_ban or config.resets_lost_connections
 
 
 def _always_replicated(_: ReplicationConfig) -> bool:

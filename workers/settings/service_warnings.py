@@ -42,5 +42,5 @@ def find_service_warnings(config: Config, units: SystemdUnits) -> Iterator[str]:
             f"rtpengine lacks the drop-in {' and '.join(names)}, so after a crash it may stay down, "
             "or connect a call to the wrong party: run `sipherd setup relay`"
         )
-    if config.streams.takeover_reset == "ack" and not units.is_enabled(RESET_UNIT):
-        yield f'takeover_reset = "ack" needs {RESET_UNIT}, which is not enabled: run `sipherd setup services`'
+    if config.resets_lost_connections and not units.is_enabled(RESET_UNIT):
+        yield f"without {RESET_UNIT}, TCP phones behind NAT notice a failover late: run `sipherd setup services`"

@@ -1,7 +1,7 @@
 """The `[streams]` and `[tls]` sections: TCP, TLS and WebSocket connections."""
 
 import resource
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
@@ -74,6 +74,10 @@ def _default_max_connections() -> int:
 class StreamSettings(SettingsSection):
     """TCP, TLS and WebSocket connections; see docs/transports.md#connection-limits-and-timeouts."""
 
+    removed_settings: ClassVar[dict[str, str]] = {
+        "takeover_reset": "delete the line, and in a pair run `sipherd setup services` on both nodes"
+    }
+
     processes: Annotated[WholeNumber, Field(ge=1, le=4)] = 1
     """Number of processes that handle connections. Raise it if one uses a whole CPU core."""
 
@@ -117,14 +121,10 @@ class StreamSettings(SettingsSection):
     memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = 4_096
     """Memory limit per process. docs/performance.md has the size of a TLS connection."""
 
-    takeover_reset: Literal["syn", "ack", "off"] = "syn"
-    """How a node that becomes active resets the connections of its predecessor, so that phones reconnect at once.
-    `"ack"` also passes a Linux NAT, and needs `sipherd-reset.service`; see
+    takeover_rate: Annotated[WholeNumber, Field(ge=1, le=10_000), RELOADABLE] = 1_000
+    """Maximum number of a failed peer's connections that are reset per second after a takeover; see
     docs/ha-failover.md#tcp-tls-and-websocket-phones.
     """
-
-    takeover_rate: Annotated[WholeNumber, Field(ge=1, le=10_000), RELOADABLE] = 1_000
-    """Maximum number of connections that are reset per second after a takeover."""
 
     @property
     def websocket_origin_errors(self) -> list[str]:

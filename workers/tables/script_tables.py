@@ -1,7 +1,7 @@
 """The shared files of the policy's key-value tables (`[tables.NAME]`), called script tables.
 
 Each table has its own file, which survives a restart. Flood protection uses one more such table for
-the source addresses that are banned cluster-wide, and `[streams] takeover_reset = "ack"` one for TCP handshakes.
+the source addresses that are banned cluster-wide, and a pair with connections one for TCP handshakes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def build_script_table_file_specs(config: Config) -> list[SharedFileSpec]:
     capacities = {name: item.capacity for name, item in config.tables.items()}
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANNED_ADDRESSES
-    if config.streams.takeover_reset == "ack":
+    if config.resets_lost_connections:
         # After a takeover, each phone has a record of its old and of its new connection.
         capacities[HANDSHAKES_TABLE_NAME] = 2 * min(
             config.location.capacity, config.streams.processes * MAX_CONNECTIONS

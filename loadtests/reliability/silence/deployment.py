@@ -54,7 +54,7 @@ class LongCalls(SimulatedTraffic):
 
 
 class AnchoringPair(ActiveStandbyPair):
-    """Two nodes with keepalived and rtpengine. `reset` is the value of `[streams] takeover_reset`."""
+    """Two nodes with keepalived and rtpengine. With the `reset` "syn", they run no reset helper."""
 
     def __init__(self, network: NamespaceNetwork, directory: Path, relays: str, reset: str, has_habits: bool) -> None:
         super().__init__(network, directory, True, relays)
@@ -67,7 +67,7 @@ class AnchoringPair(ActiveStandbyPair):
             generate_certificate(node.directory)
             text = replace_patterns(node.config_path.read_text(), (r"udp = \[.*", listeners), ("options_ping_.*", ""))
             text += '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
-            text += f'[streams]\ntakeover_reset = "{self._reset}"\ntrusted = ["{PHONES_IP}", "{_NAT_IP}"]\n'
+            text += f'[streams]\ntrusted = ["{PHONES_IP}", "{_NAT_IP}"]\n'
             if self._has_habits:
                 text, policy = adapt_to_habits(text, (node.directory / "routing.py").read_text())
                 (node.directory / "routing.py").write_text(policy)
@@ -101,7 +101,7 @@ class AnchoringPair(ActiveStandbyPair):
 
 def add_deployment_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that `deploy` reads."""
-    parser.add_argument("--reset", choices=("syn", "ack", "off"), default="syn", help="[streams] takeover_reset")
+    parser.add_argument("--reset", choices=("syn", "ack"), default="syn", help="ack runs the reset helper")
     parser.add_argument("--nat", action="store_true", help="put the phones behind a Linux NAT")
     parser.add_argument("--logs", action="store_true", help="print the nodes' logs")
 

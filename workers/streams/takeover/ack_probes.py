@@ -142,7 +142,7 @@ class AckProber:
             self._warn_at = self._warn_at or now + _WARNING_DELAY_S
             if now >= self._warn_at:
                 self._warn_at = now + _WARNING_INTERVAL_S
-                self._log.warning("reset helper unreachable", reason=error, remedy="start sipherd-reset.service")
+                self._log.info("reset helper unreachable", reason=error, remedy="start sipherd-reset.service")
 
     def _receive(self) -> list[Segment]:
         reports: list[Segment] = []

@@ -74,7 +74,7 @@ class ResetHelper:
         path = runtime_dir / segments.HELPER_SOCKET_NAME
         path.unlink(missing_ok=True)
         self._server.bind(str(path))
-        path.chmod(0o600)
+        path.chmod(0o660)  # in a container, the helper runs as root and shares only the server's group
         self._server.listen()
 
     def poll(self) -> None:

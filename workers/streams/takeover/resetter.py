@@ -26,9 +26,8 @@ class ConnectionResetter:
         assert context.stream_tables is not None
         self._context, self._streams = context, context.stream_tables
         self._counters = context.tables.process_table.counters(context.process_table_row)
-        method = context.config.streams.takeover_reset
-        self._tags = [] if method == "off" else [name.encode() for name in context.config.cluster.sharing_tag_names]
-        self._ack_prober = AckProber(context, open_peers) if method == "ack" and self._tags else None
+        self._tags = [name.encode() for name in context.config.cluster.sharing_tag_names]
+        self._ack_prober = AckProber(context, open_peers) if self._tags else None
         self._activations: set[tuple[bytes, int]] = set()
         self._schedule: ProbeSchedule[InboundConnection] | None = None
 

@@ -183,19 +183,16 @@ def test_configuration_that_systemd_does_not_run_leaves_the_machine_alone(machin
             machine.set_up(part)
 
 
-@pytest.mark.parametrize(("setting", "method"), [("", "ack"), ('takeover_reset = "syn"\n', "syn")])
-def test_pair_gets_resets_that_pass_a_nat_and_their_helper(prepared, monkeypatch, setting, method):
+def test_pair_gets_the_helper_whose_resets_pass_a_nat(prepared, monkeypatch):
     monkeypatch.setattr(first_node, "SystemdUnits", lambda: prepared)
-    prepared.edit("[streams]\n", f"[streams]\n{setting}")
     prepared.write("lib/systemd/system/keepalived.service")
     prepared.write("lib/systemd/system/sipherd-reset.service")
     keepalived_file = prepared.root / "etc/keepalived/keepalived.conf"
     first_node.init_cluster(prepared.path, ["127.0.0.1", "198.51.100.77"], "127.0.0.100", keepalived_file)
-    assert load_config(prepared.path).streams.takeover_reset == method
-    assert prepared.is_enabled("sipherd-reset.service") == (method == "ack")
+    assert prepared.is_enabled("sipherd-reset.service")
     prepared.commands.clear()
     (prepared.root / "etc/systemd/system/multi-user.target.wants/sipherd-reset.service").unlink(missing_ok=True)
-    assert len(prepared.list_service_warnings()) == (method == "ack")
+    assert len(prepared.list_service_warnings()) == 1
     prepared.set_up("services")
-    units = ["sipherd-reset"] * (method == "ack") + ["sipherd", "sipherd-health", "keepalived"]
+    units = ["sipherd-reset", "sipherd", "sipherd-health", "keepalived"]
     assert (prepared.commands, prepared.list_service_warnings()) == ([f"enable {unit}.service" for unit in units], [])

@@ -155,8 +155,7 @@ def test_failed_nodes_connections_are_found_in_order_of_urgency():
     assert [lost.peer.port for batch in scan.run(dialogs) for lost in batch] == [1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("method", ["syn", "ack", "off"])
-def test_only_the_active_nodes_first_process_resets_and_needs_no_helper(stack, tmp_path, method):
+def test_only_the_active_nodes_first_process_resets_and_needs_no_helper(stack, tmp_path):
     listener = listen(stack, "127.0.0.1", 5060)
     phone, lost_end = connect(stack, listener)
     lost_end.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
@@ -164,7 +163,7 @@ def test_only_the_active_nodes_first_process_resets_and_needs_no_helper(stack, t
     received = b"127.0.0.1:%d;transport=tcp;flow=1" % phone.getsockname()[1]
     context = Mock(process_table_row=0, stream_tables=Mock(listeners=[listener], flow_tables=FlowTables([])))
     config, tables = context.config, context.tables
-    config.streams, config.cluster.sharing_tag_names = StreamSettings(takeover_reset=method), ["vip"]
+    config.streams, config.cluster.sharing_tag_names = StreamSettings(), ["vip"]
     config.node.runtime_dir, tables.dialogs = tmp_path, None
     tables.location = Table(a=registered(1, received=received, socket=listener.address.hostport_with_uri_params))
     tables.script_tables = {HANDSHAKES_TABLE_NAME: SharedKeyValueStore.create(str(tmp_path / "x"), 64)}
@@ -173,10 +172,10 @@ def test_only_the_active_nodes_first_process_resets_and_needs_no_helper(stack, t
     for now, (is_active, is_first) in enumerate([(False, True), (True, False), *[(True, True)] * 9]):
         tables.cluster_state.is_sharing_tag_active_here.return_value = is_active
         resetter.tick(now, now, is_first)
-        is_reset = is_active and is_first and method != "off"
+        is_reset = is_active and is_first
         assert is_readable(phone, 5_000 * is_reset) == is_reset
     counts = [tables.process_table.counter_total(each) for each in (TAKEOVER_CONNECTIONS, TAKEOVER_ACK_FALLBACKS)]
-    assert counts == {"syn": [1, 0], "ack": [1, 3], "off": [0, 0]}[method]
+    assert counts == [1, 3]
 
 
 @pytest.mark.parametrize("rate", [3, 50, 1_000])
