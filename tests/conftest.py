@@ -50,8 +50,6 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     parser.addoption("--pure", action="store_true", help="run the Python sources, not the compiled modules")
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of each parametrised test")
     parser.addoption("--rewrite", action="store_true", help="update the recordings with the current output")
-    parser.addoption("--outcomes", metavar="PREFIX", help="list tests in PREFIX.passed, .failed and .skipped")
-    parser.addoption("--files", metavar="LIST", help="run only the test files that the file LIST names")
 
     # This must precede option parsing: the conftest.py next to a named test imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:
@@ -71,15 +69,8 @@ def refuse_stale_modules() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if prefix := config.getoption("--outcomes"):
+    if prefix := os.environ.pop("SIPHERD_OUTCOMES", ""):  # not for xdist's workers, or a pytest that a test starts
         config.pluginmanager.register(OutcomeLog(prefix))
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if (listing := config.getoption("--files")) and collection_path.match("test_*.py"):
-        is_listed = str(collection_path.relative_to(config.rootpath)) in Path(listing).read_text().splitlines()
-        return None if is_listed else True
-    return None
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -107,8 +98,9 @@ def sample_cases(items: list[pytest.Item], limit: int) -> list[pytest.Item]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--files"):  # pytest ignores no file that its command line names
-        items[:] = [item for item in items if not pytest_ignore_collect(item.path, config)]
+    if not config.getoption("file_or_dir"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("slow")])
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
     if limit := config.getoption("--cases"):
         items[:] = sample_cases(items, limit)
     if not config.getoption("--pure"):

@@ -1,4 +1,4 @@
-"""Pytest plugin that lists the tests by their outcome in files, for the progress and the totals of ./test."""
+"""Pytest plugin that lists the tests by their outcome in files, for the totals of ./test."""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 GATES = ["upgrades", "seeds", "rtpengines", "lowest-dependencies", "sanitizers", "debian-13", "newest-python"]
 PLATFORM_GATES = ["lowest-dependencies", "debian-13", "newest-python"]
@@ -72,7 +74,7 @@ def test_checks_may_run_separately_and_each_runs_once_with_locked_versions(check
         "1 .ci/rtpengines",
         "1 .ci/dependencies python3.11 lowest --cases=1 tests/unit tests/storage",
         "1 ./test --debug",
-        "1 .ci/dependencies python3.15 highest",
+        "1 .ci/dependencies python3.15 highest --all",
     ]
 
 

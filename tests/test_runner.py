@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -25,46 +24,49 @@ def test_flaky():
 def test_skipped():
     pytest.skip("no such program")
 """
-CONFTEST = """
-from tests.outcome_log import OutcomeLog
-def pytest_addoption(parser):
-    parser.addoption("--outcomes")
-def pytest_configure(config):
-    config.pluginmanager.register(OutcomeLog(config.getoption("--outcomes")))
-"""
 # Replaces .ci/prepare: nothing is installed, compiled, linted or mounted.
 PREPARE = """
-ROOT=$PWD VENV={venv}
+ROOT=$PWD VENV={venv} SIPHERD_NO_LINT=1
 say() {{ echo "==> $*" >&2; }}
 die() {{ echo "$*" >&2; exit 1; }}
-for name in need_{{packages,sipherd,modules,unpacked}} show_help ruff mypy; do eval "$name() {{ :; }}"; done
+for name in need_{{packages,sipherd,modules,unpacked}} show_help; do eval "$name() {{ :; }}"; done
 getconf() {{ echo 0; }}
 """
+CONFTEST = """
+import os
+from tests.outcome_log import OutcomeLog
+def pytest_addoption(parser):
+    parser.addoption("--pure", action="store_true")
+def pytest_configure(config):
+    if prefix := os.environ.pop("SIPHERD_OUTCOMES", ""):
+        config.pluginmanager.register(OutcomeLog(prefix))
+"""
+DIRECTORIES = ("cluster", "e2e", "process", "shm", "simulation", "storage", "unit/shm")
 
 
-def run_script_on_flaky_test(directory: Path, test_directory: str) -> subprocess.CompletedProcess[str]:
-    """Run ./test, reduced to the group of one directory, on a test that fails only once."""
-    script = (ROOT / "test").read_text().replace("\\\n", "")
-    script = re.sub(rf"(?m)^    +group (?=\w)(?!\w+ \S+ {test_directory}$).*", ":", script)
-    (directory / "test").write_text(script)
-    (directory / ".ci").mkdir()
-    (directory / ".ci/prepare").write_text(PREPARE.format(venv=sys.prefix))
-    shutil.copy(ROOT / ".ci/test-packages", directory / ".ci")
-    (directory / test_directory).mkdir(parents=True)
-    (directory / test_directory / "test_one.py").write_text(FLAKY)
-    (directory / "conftest.py").write_text(CONFTEST)
-    (directory / "pytest.ini").write_text("[pytest]\naddopts = --disable-plugin-autoload")
-    (directory / "tests/__init__.py").touch()
-    shutil.copy(ROOT / "tests/outcome_log.py", directory / "tests")
-    return subprocess.run(["bash", "test"], cwd=directory, capture_output=True, text=True, check=False)
+def run_all_with_flaky_test(directory: Path, flaky_directory: str) -> subprocess.CompletedProcess[str]:
+    """Run ./test --all on a suite with one test in each directory, and one more that fails only once."""
+    files = {name: (ROOT / name).read_text() for name in ("test", ".ci/test-packages", "tests/outcome_log.py")}
+    files |= {f"tests/{name}/test_plain.py": "def test_plain(): pass" for name in DIRECTORIES}
+    files |= {f"{flaky_directory}/test_one.py": FLAKY, ".ci/prepare": PREPARE.format(venv=sys.prefix)}
+    files["tests/__init__.py"], files["conftest.py"] = "", CONFTEST
+    files["pytest.ini"] = (
+        "[pytest]\naddopts = --disable-plugin-autoload -p xdist --import-mode=importlib\npythonpath = ."
+    )
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+    environment = {"PATH": os.environ["PATH"]}
+    return subprocess.run(["bash", "test", "--all"], cwd=directory, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("directory", ["tests/storage", "tests/shm"], ids=["with servers", "without servers"])
-def test_failure_is_final_and_counted(tmp_path, directory):
-    done = run_script_on_flaky_test(tmp_path, directory)
+def test_each_test_runs_once_and_a_failure_is_final(tmp_path, directory):
+    done = run_all_with_flaky_test(tmp_path, directory)
     assert done.returncode == 1
-    assert done.stderr.splitlines()[-1] == f"==> Failed: pytest -q {directory}; "
-    assert done.stdout.splitlines()[-1] == "0 passed, 1 failed, 1 skipped"
+    assert re.fullmatch(rf"==> Failed: pytest [^;]*{directory}[^;]*", done.stderr.splitlines()[-1])
+    assert done.stdout.splitlines()[-1] == f"{len(DIRECTORIES)} passed, 1 failed, 1 skipped"
     skipped = (tmp_path / "build/skipped-tests.txt").read_text()
     assert skipped == f"{directory}/test_one.py::test_skipped (no such program)\n"
 
@@ -112,13 +114,13 @@ def packages_for(*arguments):
 
 
 def test_only_the_packages_of_the_selected_tests_are_installed():
-    assert packages_for("-x", "tests/unit/sip") == set()
+    assert packages_for() == packages_for("-k", "anything") == packages_for("-x", "tests/unit/sip") == set()
     assert packages_for("./tests/e2e/test_status_page.py::test_any") == {"chromium", "iproute2"}
 
 
 def test_whole_suite_installs_every_package():
     rows = re.findall(r"(?m)^(?:required|optional|unpacked) +\S+ +(.*)", (ROOT / ".ci/test-packages").read_text())
-    assert packages_for() == packages_for("-k", "anything") == set(" ".join(rows).split())
+    assert packages_for("--all") == packages_for("tests") == set(" ".join(rows).split())
 
 
 def test_time_limit_is_armed(request):

@@ -16,6 +16,8 @@ from tests.support.markdown import anchors
 from workers.cli.quick_commands import format_help_by_topic
 from workers.control.commands import command_help
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
 

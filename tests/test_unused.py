@@ -9,9 +9,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 import vulture
 
 from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent
 # Functions with these decorators are called through them.

@@ -1,6 +1,7 @@
 """Allocates UDP and TCP ports between 21000 and 29999 for tests and load tests.
 
-To run several tests at once, give each its own range, as in SIPHERD_PORTS=21000-21999.
+To run several tests at once, give each its own range, as in SIPHERD_PORTS=21000-21999. The workers of
+pytest-xdist divide the range among themselves.
 """
 
 from __future__ import annotations
@@ -9,8 +10,18 @@ import itertools
 import os
 import random
 import socket
+from collections.abc import Mapping
 
-FIRST_PORT, LAST_PORT = map(int, os.environ.get("SIPHERD_PORTS", "21000-29999").split("-"))
+
+def select_port_range(environment: Mapping[str, str]) -> tuple[int, int]:
+    """Return the first and the last port of this process."""
+    first, last = map(int, environment.get("SIPHERD_PORTS", "21000-29999").split("-"))
+    size = (last + 1 - first) // int(environment.get("PYTEST_XDIST_WORKER_COUNT", 1))
+    first += size * int(environment.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    return first, first + size - 1
+
+
+FIRST_PORT, LAST_PORT = select_port_range(os.environ)
 _allocated_ports: dict[int, None] = {}  # in allocation order
 
 

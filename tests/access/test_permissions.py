@@ -89,6 +89,7 @@ def test_server_denies_commands_without_dialog_tracking(tmp_path, layout):
     assert [*find_breaches(Provider(tmp_path, OPEN_POLICY, layout, is_tracked=False), attempts)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "layout"),
     sized(
@@ -266,6 +267,7 @@ CHECKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_removal_of_each_check_is_noticed(tmp_path, monkeypatch, check):
     monkeypatch.setattr(*CHECKS[check])

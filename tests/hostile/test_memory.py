@@ -78,6 +78,7 @@ def flood(tmp_path: Path) -> Iterator[Flood]:
     gc.enable()
 
 
+@pytest.mark.slow
 @pytest.mark.compiled
 def test_mutated_messages_leak_no_memory(flood):
     flood.round()

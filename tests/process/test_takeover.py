@@ -134,6 +134,7 @@ def test_pings_byes_and_cdrs_follow_the_active_tag(two, parties, tmp_path):
     assert (len(written[1]), len(written[2])) == (0, 1)
 
 
+@pytest.mark.slow
 def test_tag_follows_local_virtual_ip(make_server):
     address = ["127.0.64.79/32", "dev", "lo"]
     added = subprocess.run(["ip", "address", "add", *address], capture_output=True, check=False)

@@ -25,6 +25,8 @@ from proxy.errors import SipherdError
 from tests.support.convert.oracle.converted import KitNetwork
 from workers.testing.policy_kit import PolicyKit
 
+pytestmark = pytest.mark.slow
+
 BOB = "sip:bob@192.0.2.50"
 FLOW = TransportFlow("udp", ("192.0.2.50", 5060), ("192.0.2.100", 5060))
 INVITE = CapturedMessage(

@@ -144,6 +144,7 @@ def test_burst_of_a_second_of_work_fails_nothing(flow, burst_s):
     assert worker.run().keys() == {"served"}
 
 
+@pytest.mark.slow
 @flows
 @schedulers
 @queue_limits

@@ -21,6 +21,8 @@ from loadtests.speed.instructions import (
 from proxy.constants import TCP
 from tests.support.sizes import IS_FULL_SIZE
 
+pytestmark = pytest.mark.slow
+
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.

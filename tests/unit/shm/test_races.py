@@ -49,7 +49,7 @@ from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.support.shm.processes import run, spawn, wait
 from tests.support.shm.table_records import fill
 
-pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --pure")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --pure")]
 
 STORES = ("put", "add", "compare_swap", "claim", "unlock")
 LOADS = ("equals", "copy", "is_unchanged")

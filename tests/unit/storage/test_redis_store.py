@@ -37,6 +37,7 @@ def assert_client_fails_fast(url: str) -> None:
         assert command.call_count == 1, "no retries, because a failover may have happened"
 
 
+@pytest.mark.slow
 def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811
     store, url = Store(redis_server.database_url(), LOG), redis_server.database_url()
     assert setup.create_tables(url) == setup.upgrade_tables(url) == []

@@ -21,6 +21,7 @@ from tests.support.sizes import IS_FULL_SIZE
 from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(not shutil.which("rtpengine"), reason="needs rtpengine"),
     pytest.mark.usefixtures("unchecked_sdp"),  # these phones have their own checkers
 ]

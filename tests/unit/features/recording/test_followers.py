@@ -26,6 +26,8 @@ from tests.support.media.recording_faults import (
     restarts,
 )
 
+pytestmark = pytest.mark.slow
+
 CALL_COUNT = 3
 
 

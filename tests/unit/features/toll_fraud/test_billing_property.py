@@ -130,6 +130,7 @@ class RandomSequence:
         return calls.total()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, sized(60, full=120), SEEDS_PER_TEST))
 def test_carrier_calls_are_billed_to_the_party_that_caused_them(tmp_path, first):
     calls = 0

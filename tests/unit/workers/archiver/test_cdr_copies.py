@@ -34,6 +34,8 @@ from workers.system.iso_times import find_time_zone_error
 from workers.tables.shared_files import open_shared_tables
 from workers.timekeeper.cdr_file import CdrFile
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """[node]
 id = {number}
 domains = ["example.com"]

@@ -16,6 +16,8 @@ from workers.cluster_admin.node_files import Change
 from workers.cluster_admin.staged_check import check_files
 from workers.cluster_admin.versions import FileEntry
 
+pytestmark = pytest.mark.slow
+
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change owners")
 
 

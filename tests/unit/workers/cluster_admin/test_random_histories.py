@@ -20,6 +20,8 @@ from tests.support.sizes import sized
 from tests.support.workers.apply_cluster import SimulatedCluster
 from workers.cluster_admin import node_files, plan
 
+pytestmark = pytest.mark.slow
+
 SLOTS = ("FIRST", "SECOND", "rules/a.txt", "rules/b.txt", "mode")
 COMMANDS = [{}] * 6 + [{"merge": True}] * 3 + [{"undo": True}] * 3 + [{"force": True}, {"dry_run": True}]
 

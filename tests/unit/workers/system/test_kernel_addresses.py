@@ -160,6 +160,7 @@ def on_loopback() -> Iterator[None]:
     subprocess.run(["ip", "address", "del", f"{LO_VIP}/32", "dev", "lo"], check=False)
 
 
+@pytest.mark.slow
 def test_watch_follows_real_kernel_addresses(watch, on_loopback):
     watch.read_pending_messages()
     assert watch.table.is_initial_netlink_dump_complete
@@ -173,6 +174,7 @@ def test_watch_follows_real_kernel_addresses(watch, on_loopback):
     assert watch.table.has_address(LO_VIP)
 
 
+@pytest.mark.slow
 def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
     watch.read_pending_messages()
     watch._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)

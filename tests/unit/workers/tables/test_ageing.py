@@ -29,6 +29,8 @@ from workers.tables.persistent import open_and_resize_table
 from workers.tables.shared_files import SharedTables
 from workers.timekeeper.process import TableSweeper
 
+pytestmark = pytest.mark.slow
+
 TABLES = (
     "location",
     "subscriptions",

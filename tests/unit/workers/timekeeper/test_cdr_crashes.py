@@ -32,6 +32,8 @@ from workers.timekeeper import cdr_file
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
+pytestmark = pytest.mark.slow
+
 NOW = 1_700_000_000
 KILL_COUNT = 50
 ROUND = 20  # calls that end between two crashes

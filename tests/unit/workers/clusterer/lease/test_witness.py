@@ -28,6 +28,7 @@ def ask(client, request):
     return wait_for(exchange)
 
 
+@pytest.mark.slow
 def test_only_the_owner_changes_the_key(redis_server, monkeypatch):  # noqa: F811
     monkeypatch.setattr("workers.clusterer.lease.witness.WITNESS_KEY_TTL_MS", 60_000)  # the test may be slow
     url = redis_server.database_url()
@@ -45,12 +46,14 @@ def test_only_the_owner_changes_the_key(redis_server, monkeypatch):  # noqa: F81
         assert str(first.address) == "127.0.0.1"
 
 
+@pytest.mark.slow
 def test_key_expires_without_renewal(redis_server):  # noqa: F811
     with closing(WitnessClient(redis_server.database_url(), 1)) as client:
         assert 0 < ask(client, WitnessRequest.HOLD).ttl_ms <= WITNESS_KEY_TTL_MS
         assert wait_until(lambda: ask(client, WitnessRequest.READ).owner == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [
@@ -69,6 +72,7 @@ def test_witness_that_fails_gives_an_error_and_no_response(redis_server, fault):
         assert client.take_response(KEY) is None
 
 
+@pytest.mark.slow
 def test_user_of_the_manual_has_the_permissions_that_it_needs(redis_server):  # noqa: F811
     (rules,) = re.findall(r"(?m)^ *user (sipherd on .*)", (PROJECT_ROOT / "docs/provider.md").read_text())
     redis_server.run_admin_command("ACL", "SETUSER", *rules.split())
@@ -77,6 +81,7 @@ def test_user_of_the_manual_has_the_permissions_that_it_needs(redis_server):  # 
         assert [ask(client, each).owner for each in (WitnessRequest.HOLD, WitnessRequest.RELEASE)] == [1, 0]
 
 
+@pytest.mark.slow
 def test_server_in_cluster_mode_redirects_to_the_one_with_the_key(tmp_path):
     with ExitStack() as stack:
         servers = []
