@@ -15,8 +15,6 @@ data:
     [listen]
     udp = ["192.0.2.100:5060"]
     tcp = ["192.0.2.100:5060"]
-    [streams]
-    udp_bytes = 0
     [routing]
     script = "routing.py"
     [storage]
@@ -24,8 +22,6 @@ data:
     [auth]
     enabled = true
     [dialog]
-    enabled = true
-    sharing_tag = "vip"
     cdr_file = "/var/lib/sipherd/cdr.jsonl"
     [media]
     rtpengine = ["127.0.0.1:2223"]

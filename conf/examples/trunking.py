@@ -70,7 +70,6 @@ async def screen(request: sipherd.Request, customer: sipherd.User, claimed: list
 
 async def route(request: sipherd.Request, number: str, payer: sipherd.User | None) -> None:
     """Route by the dialled number. `payer` is None if a carrier has sent the call."""
-    request.create_dialog("Pp")  # ping both parties, and end the call if one is gone
     is_public = number.startswith("+") or number in SHORT_CODES
     if payer and request.is_emergency:
         await request.relay_to("carriers")

@@ -34,5 +34,4 @@ def test_playbook_writes_the_tutorials_settings():
     server, cluster = read_code_blocks("toml")
     expected = tomllib.loads(server.replace("192.0.2.10", "192.0.2.100") + cluster)
     expected["node"] |= {"id": "file:node.id", "secret": "file:node.secret"}
-    expected["dialog"]["sharing_tag"] = "vip"
     assert rendered == expected | {"media": {"rtpengine": ["127.0.0.1:2223"]}}

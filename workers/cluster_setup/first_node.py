@@ -134,7 +134,8 @@ def _list_cluster_settings(
     config: Config, nodes: dict[int, Endpoint], virtual_ip: str
 ) -> Iterator[tuple[str, str, str]]:
     yield "node", "id", f'"file:{NODE_ID_FILE}"'
-    yield "dialog" if config.dialog.enabled else "location", "sharing_tag", '"vip"'
+    if "sharing_tag" in config.dialog.model_fields_set:  # an empty one would keep the only tag from applying
+        yield "dialog", "sharing_tag", '"vip"'
     yield "cluster", "peers", "{ " + ", ".join(f'{node} = "tcp://{nodes[node]}"' for node in sorted(nodes)) + " }"
     yield "cluster", "key_file", f'"{_KEY_FILE}"'
     yield "cluster", "shared_key", "true"

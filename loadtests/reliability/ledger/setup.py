@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 from typing import Final
 
@@ -60,8 +59,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     replicated. `is_anycast` selects anycast instead of active/standby.
     """
     server, cluster = read_code_blocks("toml")
-    server = re.sub(r"\[streams\]\n(.+\n)+\n", "", server)
-    dialog = f'cdr_file = "{directory / CDR_FILE}"\n'
+    dialog = f'enabled = true\ncdr_file = "{directory / CDR_FILE}"\n'  # released versions need `enabled`
     dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
@@ -75,7 +73,6 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
         (r"tcp = .*\ntls = .*\n\n\[tls\]\n.*\n.*\n", ""),
         (NODE_IPS[1], VIRTUAL_IP),
         ("/var/lib/sipherd", str(directory / "var")),
-        ("cdr_file = .*\n", ""),
         (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
     ) + replace_patterns(
         cluster,

@@ -124,7 +124,7 @@ class SipherdProvider(Provider):
             "^capacity = .*": f"capacity = {2 * phones}",  # of the table `spent`
             "^secret = .*": 'secret = "load-and-end-to-end-tests-0001"',
             "^runtime_dir = .*": f'runtime_dir = "{server.runtime_dir}"',
-            "^cdr_file = .*": f'cdr_file = "cdr.jsonl"\ncapacity = {calls}',
+            r"^\[dialog\]": f'[dialog]\nenabled = true\ncdr_file = "cdr.jsonl"\ncapacity = {calls}',
             "^urls = .*": f'urls = ["{self.database_url}"]\nmode = "{WRITE_BACK}"',
             r"^\[auth\]": f"[auth]\ncache = {phones}\nnonces = {2 * phones}",
             "^tcp = .*": "",

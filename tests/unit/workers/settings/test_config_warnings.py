@@ -37,10 +37,6 @@ BREAKING_VALUES = {
     "the dialled number, which user replaces": {"user": "agent"},
 }
 TRUNK = "[dialog]\nenabled = true\n[gateways.out.members.north]\n"
-PAIR = (
-    '[cluster]\nbind = "tcp://127.0.0.1:5555"\npeers = { 2 = "tcp://127.0.0.2:5555" }\ninsecure = true\n'
-    'tags = { vip = { address = "127.0.0.1" } }\n'
-)
 # A configuration, a part of its warning, and the replacement that corrects it.
 MISTAKES = [
     (
