@@ -58,7 +58,8 @@ class DialogJournal:
     def _append(self, now: float) -> None:
         entries = [*self._encode_changes(self._list_changed_keys(now), now)]
         if entries or self._journalled:  # the header says until when the calls were up
-            with open(os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC), "wb") as file:
+            with self._path.open("r+b") as file:  # a missing file must be rewritten
+                file.seek(0, os.SEEK_END)
                 self._bytes_until_rewrite -= file.write(b"".join([*entries, self._encode_header()]))
                 file.flush()
                 os.fdatasync(file.fileno())
@@ -67,7 +68,8 @@ class DialogJournal:
         staged = self._path.with_suffix(".journal.new")
         keys = self._list_all_keys()
         self._journalled = {key: (0, dialog_id) for key, (_, dialog_id) in self._journalled.items()}
-        with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, _FILE_MODE), "wb") as file:
+        staged.touch(_FILE_MODE)
+        with staged.open("wb") as file:
             file.write(encode_start(read_boot_id()))
             file.writelines(entry for _, entry in self._recent_removals)
             file.writelines(self._encode_changes(keys, now))
