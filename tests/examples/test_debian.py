@@ -184,3 +184,19 @@ def test_remove_keeps_configuration_and_purge_deletes_it(machine):
     assert (machine.directory / "etc/sipherd/sipherd.toml").exists()
     assert machine.run("postrm", "purge").returncode == 0
     assert not (machine.directory / "etc/sipherd").exists()
+
+
+@pytest.mark.parametrize("name", ["cdr.jsonl", "calls.json"])
+def test_purge_keeps_only_the_cdrs(machine, name):
+    machine.install("1")
+    state = machine.directory / "var/lib/sipherd"
+    if name != "cdr.jsonl":
+        settings = f'[dialog]\n# cdr_file = "other"\ncdr_file = "{state}/{name}"  # for billing\n'
+        (machine.directory / "etc/sipherd/sipherd.toml").write_text(settings)
+    cdrs = {state / each for each in (name, f"{name}-20300101-1.gz", "copies-of-cdr/2/1.jsonl")}
+    for path in (*cdrs, state / "sipherd.db", state / "secret", state / "versions/1"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("x")
+    assert f"the CDRs in {state} are kept" in machine.run("postrm", "purge").stdout
+    assert {path for path in state.rglob("*") if path.is_file()} == cdrs
+    assert not (machine.directory / "etc/sipherd").exists()

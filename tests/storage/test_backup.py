@@ -174,6 +174,24 @@ def test_database_servers_are_left_to_their_own_tools(url, tool):
     assert (tool in note, "hidden" in note) == (True, False)
 
 
+def write_rotated_cdr_file(node: StorageNode, days_ago: int) -> Path:
+    rotated_at = int(time.time()) - days_ago * 86_400 + 3_600
+    path = node.directory / f"cdr.jsonl-{time.strftime('%Y%m%d', time.gmtime(rotated_at))}-{rotated_at}.gz"
+    path.write_bytes(gzip.compress(b""))
+    os.utime(path, (rotated_at, rotated_at))
+    return path
+
+
+def test_backup_has_the_cdrs_of_100_days(node, make_node, tmp_path, capsys):
+    names = [write_rotated_cdr_file(node, days_ago).name for days_ago in range(1, 121)]
+    sipherd(node, "backup", tmp_path / "backup")
+    assert f"{names[100]}: it and 19 earlier files have CDRs older than 100 days" in capsys.readouterr().out
+    restored = make_node("")
+    restored.config_path.unlink()
+    sipherd(restored, "restore", tmp_path / "backup")
+    assert {path.name for path in restored.directory.glob("cdr.jsonl-*")} == {*names[:100]}
+
+
 def test_shipped_logrotate_rules_lose_no_cdr_and_reopen_the_log(node, sides, tmp_path):
     log, rules, owner = node.directory / "sipherd.log", tmp_path / "rules", Access.of(node.directory)
     node.config_path.write_text(node.config_path.read_text().replace("[log]", '[log]\nfile = "sipherd.log"'))
@@ -185,7 +203,8 @@ def test_shipped_logrotate_rules_lose_no_cdr_and_reopen_the_log(node, sides, tmp
         ("su sipherd sipherd", f"su {owner.user} {owner.group}"),
     ):
         text = text.replace(shipped, str(local))
-    rules.write_text(text), rules.chmod(0o644)
+    rules.write_text(f"maxage 90\ncopytruncate\n{text}"), rules.chmod(0o644)  # as /etc/logrotate.conf may have it
+    old_file = write_rotated_cdr_file(node, days_ago=200)
     caller, callee = sides(node.launch())
     probe, _ = sides(node)  # late responses must not reach the caller
     wait_for(lambda: probe.try_register("alice", timeout=0.5) == 200)
@@ -202,6 +221,7 @@ def test_shipped_logrotate_rules_lose_no_cdr_and_reopen_the_log(node, sides, tmp
         rotated_at = int(time.time())
         wait_for(log.exists)
     wait_for(lambda: column(node, "from_tag", "acc") == ["c0", "c1", "c2"])
+    old_file.unlink()  # it is still there
     rotated = sorted(node.directory.glob("cdr.jsonl-*"))
     assert [path.suffix == ".gz" for path in rotated] == [True, True, False]
     assert (node.directory / "sipherd.log.1").stat().st_size

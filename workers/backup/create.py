@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Final
 
 from proxy.errors import SipherdError
 from workers.backup.archive import Access, Manifest, Member, MemberKind, hash_file, write_archive
@@ -33,10 +35,12 @@ from workers.settings.node_secret import LEGACY_SECRET_FILE
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.system.durable_files import install_durably
-from workers.system.rotated_files import list_recent_rotated_files
+from workers.system.rotated_files import RECENT_ROTATED_FILES, list_recent_rotated_files
 from workers.system.systemd_units import SystemdUnits
 from workers.system.version import VERSION
 from workers.tables.runtime_dir import NODE_SECRET_FILE
+
+CDR_BACKUP_DAYS: Final = 100  # a quarter, and the time to bill it
 
 
 class _Snapshot:
@@ -58,6 +62,7 @@ class _Snapshot:
         self.copies: dict[str, Path] = {}  # by name in the archive
         self.sources: list[Path] = []
         self._scan = DirectoryScan(config)
+        self._old_cdr_files: list[Path] = []
 
     def take(self, extra_files: Iterable[Path]) -> None:
         """Copy everything that belongs in the archive."""
@@ -89,6 +94,8 @@ class _Snapshot:
         left_out, saved = {self._config.node.runtime_dir: RUNTIME_DIR_NOTE} | self._scan.left_out, set(self.sources)
         if (copies := self._config.dialog.cdr_copy_directory) is not None and copies.exists():
             left_out[copies] = CDR_COPIES_NOTE
+        if old := self._old_cdr_files:
+            left_out[old[-1]] = f"it and {len(old) - 1} earlier files have CDRs older than {CDR_BACKUP_DAYS} days"
         return [
             *(
                 f"  {os.fsencode(path).decode(errors='replace')}: {reason}"
@@ -99,7 +106,11 @@ class _Snapshot:
         ]
 
     def _add_cdr_files(self, cdr_file: Path) -> None:
-        inodes = {path: path.stat().st_ino for path in list_recent_rotated_files(cdr_file) if path.is_file()}
+        files = [path for path in list_recent_rotated_files(cdr_file, sys.maxsize) if path.is_file()]
+        # The last files count even if they are old, because the server continues from them.
+        since = self.manifest.created_at - CDR_BACKUP_DAYS * 86_400
+        self._old_cdr_files = [path for path in files[: -RECENT_ROTATED_FILES - 1] if path.stat().st_mtime < since]
+        inodes = {path: path.stat().st_ino for path in files[len(self._old_cdr_files) :]}
         for path, inode in inodes.items():
             self._add("cdr", path.name.removeprefix(cdr_file.name), path)
             if path.stat().st_ino != inode:

@@ -239,7 +239,8 @@ class PairEvents:
             machine.run(f"apt-get {command} -y sipherd && systemctl restart rtpengine-daemon")
         leftovers = machine.run("find /etc /opt /var/lib /var/log -name '*sipherd*' -o -name '*-restart.conf'").split()
         operators_files = ("/etc/sipherd.unused", "/etc/fail2ban/jail.d/sipherd.conf")  # from the manual's recipes
-        leftovers = [path for path in leftovers if not path.startswith(operators_files)]
+        leftovers = [path for path in leftovers if not path.startswith(operators_files) and path != "/var/lib/sipherd"]
+        leftovers += machine.run("find /var/lib/sipherd -type f ! -name 'cdr.jsonl*' ! -path '*/copies-of-*'").split()
         expect(not leftovers, f"the purge has left {leftovers}")
 
     @staticmethod
