@@ -75,6 +75,17 @@ class LockTimeout(ShmError):
     """Another process held a lock for longer than a worker may wait."""
 
 
+class TableError(Exception):
+    """A table could not store a write, because it is full or stayed locked. If uncaught, the caller gets a 500.
+
+    Example:
+        try:
+            calls = request.table("calls_today").increment(user.aor)
+        except sipherd.TableError:
+            request.reply(503)
+    """
+
+
 class CorruptRecord(ShmError):
     """A stored record has a payload that cannot be decoded."""
 

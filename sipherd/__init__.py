@@ -43,6 +43,7 @@ from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
 from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
 from proxy.dialog.validation import Validity
+from proxy.errors import TableError
 from proxy.features.auth.address_groups import AddressRow
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.lookups.sql_query import SqlChange
@@ -74,6 +75,7 @@ __all__ = [
     "SqlChange",
     "SqlResult",
     "Table",
+    "TableError",
     "Target",
     "Task",
     "TaskError",

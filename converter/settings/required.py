@@ -37,6 +37,7 @@ _COMPATIBILITY_SETTINGS: Final = {
 }
 _AS_ORIGINAL_NOTE: Final = "same as the original server"
 _TIMER_C_S: Final = 181
+_INTERNAL_TABLES: Final = ("branch_flags", "round_robin")
 
 
 def add_required_settings(builder: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> list[str]:
@@ -47,18 +48,12 @@ def add_required_settings(builder: SettingsBuilder, policy: str, notes: Mapping[
     for name, value in notes.items():
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             builder.apply_toml_setting_line(f"{name} = {value}")
+    _mark_caches(builder, notes)
     _add_database_gateway_sets(builder, policy)
     if SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY in notes and "dispatcher" in builder.gateway_sets:
         builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
     _add_dispatcher_list_sets(builder, policy, notes)
     _add_sqlite_if_only_redis(builder)
-    for table, is_used in (
-        ("address", re.search(r"\.(?:check_source_address\(|source_group)", policy)),
-        ("domain", builder.script.loads_any_module("domain")),
-    ):
-        if is_used:
-            note = "the original does not start without them"
-            builder.append_to_list_setting("storage", "required_tables", table, note)
     uses = {
         "auth": r"\.(?:authorize|challenge)\(",
         "lookups": r"\.http_(?:get|post)\(",
@@ -264,3 +259,11 @@ def _add_sqlite_if_only_redis(builder: SettingsBuilder) -> None:
     urls = builder.get_list_setting("storage", "urls")
     if urls and all(url.startswith("redis") for url in urls):
         builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")
+
+
+def _mark_caches(builder: SettingsBuilder, notes: Mapping[str, str]) -> None:
+    """Let the tables with short-lived entries evict, because a script goes on after a write that has failed."""
+    for setting, value in notes.items():
+        table = re.fullmatch(r"\[tables\.([\w-]+)\] (seconds|capacity)", setting)
+        if table and (table[1] in _INTERNAL_TABLES or (table[2] == "seconds" and value != "0")):
+            builder.set_setting(f"[tables.{table[1]}] cache", True)

@@ -530,7 +530,7 @@ WEBHOOK_EVENTS_DROPPED: Final = declare_counter("sipherd:webhook_dropped")
 """Webhook events dropped because the queue was full or the receiver rejected them for good."""
 
 SCRIPT_TABLE_EVICTIONS: Final = declare_counter("sipherd:tables_full")
-"""Records evicted because one of the policy's shared tables was full."""
+"""Writes that a full table of the policy has rejected, and records that a full cache has evicted."""
 PERIODIC_JOB_RUNS: Final = declare_counter("sipherd:timed_runs")
 """Runs of the policy's `@every` functions."""
 REQUESTS_ORIGINATED_BY_POLICY: Final = declare_counter("sipherd:own_requests")

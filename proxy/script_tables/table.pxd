@@ -12,10 +12,11 @@ cdef Py_ssize_t MAX_SCRIPT_TABLE_KEY_BYTES
 cdef class ScriptTable:
     cdef readonly SharedHashTable records
     cdef bytes _key_prefix
-    cdef object _before_write_hook
+    cdef object _before_write_hook, _request
+    cdef bint _is_cache
     cdef readonly object _default_ttl_s, _context
     @cython.locals(view=ScriptTable)
-    cpdef ScriptTable with_write_hook(self, object before_write)
+    cpdef ScriptTable with_write_hook(self, object before_write, object request)
     cdef object _expiry_ms(self, object seconds, object now_ms)
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
@@ -27,9 +28,9 @@ cdef object _validate_number(object value)
 cdef bint _commit_decoded_record(
     SharedHashTable records, bytes name, unsigned long long cas_token, ScriptTableRecord record,
     bytes body,
-    object counters,
+    object counters, bint is_cache,
 ) except -1
-cpdef bint write_record_evicting_if_full(
+cpdef bint write_replicated_record(
     SharedHashTable table, bytes key, unsigned long long cas_token, bytes record_data,
-    object counters,
+    object counters, bint is_cache,
 ) except -1

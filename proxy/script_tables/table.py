@@ -9,7 +9,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from proxy.errors import CorruptRecord, LockTimeout, TableFull
+from proxy.errors import CorruptRecord, LockTimeout, TableError, TableFull
 from proxy.limits.bounds import MAX_SCRIPT_TABLE_INTEGER, MAX_SCRIPT_TABLE_KEY_BYTES, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.limits.counters import LOCK_TIMEOUTS, SCRIPT_TABLE_EVICTIONS
 from proxy.script_tables.codec import KeyValueRecordCodec
@@ -57,23 +57,36 @@ class KeyValueTableContext(NamedTuple):
 
 
 class ScriptTable:
-    """A named key-value table for policies, shared by all workers and nodes."""
+    """A named key-value table for policies, shared by all workers and nodes.
+
+    A full cache evicts other records, and a locked one drops the write. Any other table raises TableError instead,
+    except to an emergency call, whose write it drops.
+    """
 
     def __init__(
-        self, name: str, records: SharedKeyValueStore, default_ttl_s: int, writer: KeyValueTableContext
+        self,
+        name: str,
+        records: SharedKeyValueStore,
+        default_ttl_s: int,
+        writer: KeyValueTableContext,
+        is_cache: bool = True,
     ) -> None:
         self.records = records
+        self._is_cache = is_cache
+        self._request: object = None
         self._before_write_hook: Callable[[], object] | None = None
         self._key_prefix = name.encode() + b"\0"
         self._default_ttl_s = default_ttl_s
         self._context = writer
 
-    def with_write_hook(self, before_write: Callable[[], object]) -> ScriptTable:
-        """Return a view of this table that calls the function `before_write` ahead of each write."""
+    def with_write_hook(self, before_write: Callable[[], object], request: object) -> ScriptTable:
+        """Return a view of this table for a request or a job, which calls `before_write` ahead of each write."""
         view = ScriptTable.__new__(ScriptTable)
         view.records = self.records
         view._key_prefix = self._key_prefix
         view._context = self._context
+        view._is_cache = self._is_cache
+        view._request = request
         view._default_ttl_s, view._before_write_hook = self._default_ttl_s, before_write
         return view
 
@@ -164,8 +177,7 @@ class ScriptTable:
     def _update_record(self, key: StrOrBytes, update: RecordUpdateFunction) -> tuple[ScriptTableRecord, bool]:
         """Atomically replace the record of `key` with the result of the callback `update`.
 
-        Return the new record, and whether the table has it. If the table's lock times out, the update is dropped and
-        an error counter is incremented.
+        Return the new record, and whether the table has it.
         """
         writer, storage_key = self._context, self._storage_key(key)
         if self._before_write_hook is not None:
@@ -178,20 +190,24 @@ class ScriptTable:
             new_record = update(old_record, (version, writer.node_id))
             if new_record is old_record:
                 return old_record, True
+            body = encode_script_table_record(new_record)
             try:
                 if _commit_decoded_record(
-                    self.records,
-                    storage_key,
-                    cas_token,
-                    new_record,
-                    encode_script_table_record(new_record),
-                    writer.counters,
+                    self.records, storage_key, cas_token, new_record, body, writer.counters, self._is_cache
                 ):
                     return new_record, True
+            except TableFull:
+                self._on_write_dropped("is full: raise its capacity, or let its records expire")
+                return new_record, False
             except LockTimeout:
                 break
         writer.counters.add(LOCK_TIMEOUTS, 1)
+        self._on_write_dropped("is locked by another process")
         return new_record, False
+
+    def _on_write_dropped(self, reason: str) -> None:
+        if not self._is_cache and not getattr(self._request, "is_emergency", False):
+            raise TableError(f"[tables.{self._key_prefix[:-1].decode()}] {reason}") from None
 
 
 def decode_record_or_default(body: bytes | None) -> ScriptTableRecord:
@@ -226,14 +242,18 @@ def _validate_number(value: int) -> int:
     return int(value)
 
 
-def write_record_evicting_if_full(
-    table: SharedKeyValueStore, key: bytes, cas_token: int, record_data: bytes | None, counters: Counters
+def write_replicated_record(
+    table: SharedKeyValueStore,
+    key: bytes,
+    cas_token: int,
+    record_data: bytes | None,
+    counters: Counters,
+    is_cache: bool,
 ) -> bool:
     """Write or delete one record of a policy's key-value table (script table).
 
-    Return False if another process has changed the record since it was read. If the table is full,
-    the tombstone of a removed key is evicted, or else the record of a sample that expires first. If several
-    evictions make no room, the new record is dropped and the result is still True.
+    Return False if another process has changed the record since it was read. If there is no room, the new record is
+    dropped and the result is still True.
 
     Args:
         table: The table in shared memory.
@@ -241,10 +261,15 @@ def write_record_evicting_if_full(
         cas_token: The token returned when the record was read (see `SharedHashTable.commit`).
         record_data: The encoded record, or None to delete it.
         counters: The statistics in which evictions are counted.
+        is_cache: Whether other values may be evicted to make room.
     """
     if record_data is None:
         return table.commit(key, cas_token, None, 0, 0)
-    return _commit_decoded_record(table, key, cas_token, decode_script_table_record(record_data), record_data, counters)
+    record = decode_script_table_record(record_data)
+    try:
+        return _commit_decoded_record(table, key, cas_token, record, record_data, counters, is_cache)
+    except TableFull:
+        return True
 
 
 def _commit_decoded_record(
@@ -254,11 +279,12 @@ def _commit_decoded_record(
     record: ScriptTableRecord,
     body: bytes,
     counters: Counters,
+    is_cache: bool,
 ) -> bool:
-    """Write a script table record, evicting other records if the table is full.
+    """Write a script table record. A full table evicts tombstones, and a cache also the value that expires first.
 
     `body` is the encoded form of `record`. Return False if another process has changed the record
-    since it was read.
+    since it was read. Raise TableFull if there is no room.
     """
     due_ms = record.latest_expiry_ms(record.tombstone_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
@@ -271,12 +297,14 @@ def _commit_decoded_record(
             bucket = records.find_tombstone_bucket(name)
             if bucket >= 0:
                 _delete_tombstones(records, bucket, _ANY_VERSION)
-            else:
+            elif is_cache:
                 counters.add(SCRIPT_TABLE_EVICTIONS, 1)
                 records.evict_soonest_expiring(name)
-    if bucket >= 0:  # no eviction has counted this loss
+            else:
+                break
+    if bucket >= 0 or not is_cache:  # no eviction has counted this loss
         counters.add(SCRIPT_TABLE_EVICTIONS, 1)
-    return True  # drop the new record, which would have been evicted next
+    raise TableFull("no room for the record")
 
 
 def _delete_tombstones(records: SharedKeyValueStore, bucket: int, below_version: int) -> None:

@@ -105,6 +105,8 @@ cdef class RateLimitTable:
     cdef bint _is_idle(self, size_t offset, uint64_t now_ms, uint64_t min_idle_ms) except *
     @cython.locals(offset="size_t", length="uint32_t", index="int64_t", mask="int64_t")
     cdef int _remove_pipe(self, size_t entry_index) except -1
+    @cython.locals(remaining="uint32_t", entry_index="uint32_t")
+    cdef Py_ssize_t _end_of_used_entries(self) except -1
     @cython.locals(removed="int", lifetime_ms="uint64_t", entry_index="size_t")
     cpdef int remove_idle_pipes(self, uint64_t now_ms) except -1
     cdef bint _lock(self) except *

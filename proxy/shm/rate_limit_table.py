@@ -450,7 +450,7 @@ class RateLimitTable:
             return 0
         self.arena.unlock(_LOCK_OFFSET)
         lifetime_ms = max(self.timing_settings.idle_expiry_ms, self._request_count_lifetime_ms)
-        for entry_index in range(self.capacity):
+        for entry_index in range(self._end_of_used_entries()):
             if self._is_idle(self._entry_offset(entry_index), now_ms, lifetime_ms) and self._lock():
                 try:
                     if self._is_idle(self._entry_offset(entry_index), now_ms, lifetime_ms):
@@ -459,6 +459,16 @@ class RateLimitTable:
                 finally:
                     self.arena.unlock(_LOCK_OFFSET)
         return removed
+
+    def _end_of_used_entries(self) -> int:
+        """Return the index after the last entry in use, so that a scan leaves the rest of a large table untouched."""
+        remaining = self.arena.u32(_PIPE_COUNT_OFFSET)
+        for entry_index in range(self.capacity):
+            if remaining == 0:
+                return entry_index
+            if self.arena.u32(self._entry_offset(entry_index)):
+                remaining -= 1
+        return self.capacity
 
     def _lock(self) -> bool:
         try:
@@ -488,7 +498,7 @@ class RateLimitTable:
     def all_limiter_offsets(self) -> list[int]:
         """Return the shared memory offsets of the entries of all rate limit pipes."""
         offsets = []
-        for index in range(self.hash_index_slot_count):
+        for index in range(self.hash_index_slot_count if self.arena.u32(_PIPE_COUNT_OFFSET) else 0):
             entry_number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < entry_number <= self.capacity:
                 offsets.append(self._entry_offset(entry_number - 1))
@@ -497,7 +507,7 @@ class RateLimitTable:
     def active_limiter_offsets(self, now_ms: int) -> list[int]:
         """Return the shared memory offsets of the rate limiters (pipes) that may have admitted requests recently."""
         offsets = []
-        for entry_index in range(self.capacity):
+        for entry_index in range(self._end_of_used_entries()):
             offset = self._entry_offset(entry_index)
             used_at = self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
             if (

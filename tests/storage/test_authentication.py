@@ -255,8 +255,7 @@ def test_requests_get_503_until_required_table_is_read(
 
     rename_table("address", "hidden")
     (tmp_path / "trunk.py").write_text(TRUNK_POLICY)
-    storage = f'urls = ["{url}"]\nrequired_tables = ["address", "domain"]'
-    node = make_node(storage, TRUNK_SETTINGS.format(tmp_path)).start()
+    node = make_node(f'urls = ["{url}"]', TRUNK_SETTINGS.format(tmp_path)).start()
     phone = make_phone(node)
     assert {options_status_line(phone) for _ in range(20)} == {"SIP/2.0 503 Service Unavailable"}
     rename_table("hidden", "address")

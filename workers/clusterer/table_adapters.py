@@ -14,7 +14,7 @@ from proxy.registrar.commit import commit_location_record
 from proxy.registrar.replica_merge import BindingsCodec
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.codec import KeyValueRecordCodec
-from proxy.script_tables.table import write_record_evicting_if_full
+from proxy.script_tables.table import write_replicated_record
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.location_table import LocationTable
@@ -135,8 +135,9 @@ class ScriptTableReplicationAdapter(TableReplicationAdapter):
         no such table. If the record is a ban of a source address, the ban takes effect at once.
         """
         table = self.table_for_key(key)
-        is_committed = table is not None and write_record_evicting_if_full(
-            table, key, cas_token, merged_record, self._counters
+        settings = self._process_context.config.tables.get(key.partition(b"\0")[0].decode("ascii", "replace"))
+        is_committed = table is not None and write_replicated_record(
+            table, key, cas_token, merged_record, self._counters, settings is None or settings.cache
         )
         sources = self._process_context.tables.flood_sources
         if is_committed and sources is not None and key.startswith(b"\0"):

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 _STREAMS_UPGRADE_S: Final = 30.0  # an upgrade replaces the streams processes after the control process
 _INVALID_SETTINGS_WARNING_S: Final = 3_600.0
+_NEARLY_FULL_SHARE: Final = 0.9
 _MAX_CDR_COPY_LAG_S: Final = 30
 _REMEDY_BY_REGISTRATION_STATE: Final = {
     STATE_REGISTER_TIMEOUT: "it does not respond; check uri and the firewall",
@@ -106,6 +107,15 @@ def media_relay_warnings(context: ChildProcessContext, definitions: GatewayDefin
             yield f"media relay {relay.uri} is down: check that rtpengine runs, its listen-ng address and the firewall"
         elif is_suspected_row(table, row, wall_ms()):
             yield f"media relay {relay.uri} receives no audio: check its interface and the firewall for its RTP ports"
+
+
+def full_table_warnings(context: ChildProcessContext) -> Iterator[str]:
+    """Yield a warning for each of the policy's tables that will soon reject writes. A cache is meant to be full."""
+    for name, settings in context.config.tables.items():
+        table = context.tables.script_tables[name]
+        if not settings.cache and table.live_record_count >= _NEARLY_FULL_SHARE * table.usable_capacity:
+            remedy = "raise its capacity and restart, or let its records expire"
+            yield f"[tables.{name}] is at least 90 % full, and writes fail once it is full: {remedy}"
 
 
 def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:

@@ -19,6 +19,7 @@ from workers.control.node_warnings import (
     UserDirectoryWatch,
     cdr_copy_warnings,
     failover_warnings,
+    full_table_warnings,
     media_relay_warnings,
     outdated_streams_warnings,
     rejected_reload_warnings,
@@ -43,6 +44,7 @@ def find_node_warnings(context: ChildProcessContext, now: float) -> Iterator[str
     """Yield the warnings that can change while the server runs. A changed text is logged as a new warning."""
     yield from find_config_warnings(context.config, now)
     yield from outdated_streams_warnings(context, now)
+    yield from full_table_warnings(context)
     yield from rejected_reload_warnings(context)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from proxy.constants import SIP_PORT
@@ -56,14 +57,18 @@ def _find_published_secrets(config: Config) -> Iterator[SettingProblem]:
         yield ("webhook", "secret"), f"[webhook] secret is a published example, so anyone can forge events: {remedy}"
 
 
+def is_bundled_policy(file: Path) -> bool:
+    """Return True for the bundled policy, and for an unchanged copy of it."""
+    with suppress(OSError):
+        return file.read_bytes() == DEFAULT_SCRIPT.read_bytes()
+    return False
+
+
 def _find_ignored_policy(config: Config) -> Iterator[SettingProblem]:
     if "script" in config.routing.model_fields_set:
         return
     file = config.path.with_name(DEFAULT_SCRIPT.name)
-    with suppress(OSError):
-        if file.read_bytes() == DEFAULT_SCRIPT.read_bytes():
-            return
-    if file.exists():
+    if file.exists() and not is_bundled_policy(file):
         yield ("routing",), f'{file} would be ignored: set [routing] script = "{file.name}", or remove the file'
 
 

@@ -88,7 +88,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "overload": {NOTHING: "target_ms stale_ms answers_per_second retry_after"},
     "storage": {
         NOTHING: "urls mode",
-        _DATABASE: "wait_seconds list_bytes required_tables",
+        _DATABASE: "wait_seconds list_bytes",
         Requirement("a mode that stores registrations", lambda _, own: own.mode != NO_DB): "use_domain",
         Requirement("a second database in urls", lambda _, own: len(own.urls) > 1): "policy",
         Requirement(f'mode = "{WRITE_BACK}"', lambda _, own: own.mode == WRITE_BACK): "interval_seconds",
@@ -118,7 +118,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
         _sibling("username"): "password",
         _sibling("register_seconds"): "aor registrar contact contact_params third_party_registrant",
     },
-    SCRIPT_TABLE: {NOTHING: "seconds capacity"},
+    SCRIPT_TABLE: {NOTHING: "seconds capacity cache"},
     "media": {
         NOTHING: "rtpengine table",
         _sibling("rtpengine", "table"): """when_unavailable music move_calls move_timeout move_rate handover

@@ -38,9 +38,9 @@ class RateLimitPipeSettings(SettingsSection):
 class RatelimitSettings(SettingsSection):
     """Rate limits (pipes); see docs/limits.md."""
 
-    capacity: Annotated[WholeNumber, Field(ge=16, le=65_536)] = 1_024
-    """Maximum number of pipes, 900 bytes each. When the table is full, a new pipe replaces an idle
-    one; if none is idle, its requests are denied (`sipherd:pipes_full`).
+    capacity: Annotated[WholeNumber | None, Field(ge=16, le=65_536, examples=[1_024])] = None
+    """Maximum number of pipes, 900 bytes each. The default is `[location] capacity`, between 1,024 and 65,536. When the
+    table is full, a new pipe replaces an idle one; if none is idle, its requests are denied (`sipherd:pipes_full`).
     """
 
     timer_interval: Annotated[WholeSeconds, Field(ge=1, le=3_600)] = 10
@@ -78,7 +78,7 @@ class RatelimitSettings(SettingsSection):
             raise ValueError(f"needs at most {bounds.MAX_RATE_LIMIT_WINDOW_SLOTS} slot_periods in a window_size")
         if len({pipe.name for pipe in self.pipes}) != len(self.pipes):
             raise ValueError("pipes lists a pipe twice")
-        if len(self.pipes) > self.capacity:
+        if len(self.pipes) > (self.capacity or 1_024):
             raise ValueError("declares more pipes than its capacity")
         return self
 

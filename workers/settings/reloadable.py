@@ -85,7 +85,11 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | old_tables.keys())
-    changed = [name for name in names if tables.get(name) != old_tables.get(name)]
+    # A table with the default capacity of release 1.4 keeps that until the next restart.
+    pairs = {name: (old_tables.get(name, 0), tables.get(name, 0)) for name in names}
+    changed = [name for name, pair in pairs.items() if pair[0] != pair[1] and pair != (10_000, None)]
+    if (old.get("ratelimit", {}).get("capacity"), now["ratelimit"]["capacity"]) == (1_024, None):
+        del now["ratelimit"]["capacity"]
     return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}]" for name in changed] + [
         f"[{section}] {_name_as_written(section, name, config)}"
         for section, values in now.items()

@@ -67,7 +67,7 @@ def build_script_tables(
         config.node.id, worker.record_version_clock, lambda: worker.wall_ms, worker.counters
     )
     return {
-        name: ScriptTable(name, files[name], table_settings.seconds, table_context)
+        name: ScriptTable(name, files[name], table_settings.seconds, table_context, table_settings.cache)
         for name, table_settings in config.tables.items()
     }
 

@@ -76,11 +76,9 @@ class StorageSettings(SettingsSection):
     list_bytes: Annotated[SizeInBytes, Field(ge=4_096, le=1 << 30)] = 1 << 20
     """Shared memory for each of the tables `domain`, `address` and `dialplan`."""
 
-    required_tables: Annotated[tuple[Literal["address", "domain"], ...], Field(examples=[["address"]])] = ()
-    """Respond to initial requests with 503 until these tables have been read once. Without this, a
-    table that cannot be read at start-up is empty, so a deny list lets every source pass. It has no
-    effect without `urls`.
-    """
+    removed_settings: ClassVar[dict[str, str]] = {
+        "required_tables": "delete the line; the server always waits for the tables domain and address"
+    }
 
     @model_validator(mode="after")
     def _check_mode(self) -> Self:

@@ -17,6 +17,8 @@ from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_re
 
 _RATE_LIMIT_TABLE_FILE: Final = "limits.table"
 _FLOOD_SOURCE_TABLE_FILE: Final = "sources.table"
+_MIN_PIPES: Final = 1_024
+_MAX_PIPES: Final = 65_536  # only those that were used within the counting window need room
 # a request count that is never reached in one time unit
 _UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
@@ -25,7 +27,8 @@ def _open_rate_limit_table(context: TableSetupContext) -> RateLimitTable:
     """Create the shared table of rate limit counters, with an entry for each named limit (pipe) in `[ratelimit]`."""
     settings = context.config.ratelimit
     path, timing = (context.delete_old_file_and_get_path(_RATE_LIMIT_TABLE_FILE), build_rate_limit_intervals(settings))
-    pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
+    capacity = settings.capacity or min(max(context.config.location.capacity, _MIN_PIPES), _MAX_PIPES)
+    pipes = RateLimitTable.create(path, capacity, timing, seed=secrets.randbits(63))
     rate_limit_admin.set_pid_controller_gains(pipes, PidGains())
     create_configured_rate_limiters(pipes, context.config)
     return pipes

@@ -31,7 +31,7 @@ def build_script_table_file_specs(config: Config) -> list[SharedFileSpec]:
 
     Each table has its own file. If flood bans are enabled, a table for the bans is included.
     """
-    capacities = {name: item.capacity for name, item in config.tables.items()}
+    capacities = {name: item.compute_capacity(config.location.capacity) for name, item in config.tables.items()}
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANNED_ADDRESSES
     if config.resets_lost_connections:

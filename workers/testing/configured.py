@@ -84,7 +84,8 @@ def apply_config(
     files = {
         name: without_descriptor(
             SharedKeyValueStore.create(
-                str(directory / f"table-{name}.table"), min(table_settings.capacity, _MAX_TABLE_ENTRIES)
+                str(directory / f"table-{name}.table"),
+                min(table_settings.compute_capacity(config.location.capacity), _MAX_TABLE_ENTRIES),
             )
         )
         for name, table_settings in config.tables.items()

@@ -335,8 +335,8 @@ class ErrorCounterLogger:
             log.warning("tombstones dropped early", records=lost_removals, capacity=table.capacity)
         if rejected := self._increase_since_last_logged(counters.RATE_LIMIT_TABLE_FULL_ERRORS, now):
             log.error("pipe table full", refused=rejected)
-        if evicted := self._increase_since_last_logged(counters.SCRIPT_TABLE_EVICTIONS, now):
-            log.warning("policy table full", evicted=evicted)
+        if lost := self._increase_since_last_logged(counters.SCRIPT_TABLE_EVICTIONS, now):
+            log.warning("policy table full", evicted_or_rejected=lost)
 
     def _increase_since_last_logged(self, column: int, now: float) -> int:
         """Return by how much an error counter has grown since it was last logged.

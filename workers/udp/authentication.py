@@ -248,12 +248,16 @@ class AuthDataLoader:
         """Handle the result of a query for the domain, address or dialplan list: rows, a failure or a timeout."""
         if isinstance(result, TimedOutResult):
             self.next_query_at_by_table[table_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
+        if result and result.status == QueryStatus.UNAVAILABLE:  # also if that arrives after the timeout
+            self.next_query_at_by_table[table_id] = self.worker.now + _QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
-            if DatabaseReadinessGate not in self.worker.features:  # else the usual, short delay applies
+            gate = self.worker.features.get(DatabaseReadinessGate)
+            is_awaited = gate is not None and gate.reads_addresses and table_id == ADDRESS_CACHED_TABLE_ID
+            if not is_awaited:  # else the usual, short delay applies
                 self.next_query_at_by_table[table_id] = self.worker.now + _MISSING_TABLE_RETRY_S
             shared_lists, list_index = self.tables.locate_cached_database_table(table_id)
             if not shared_lists.table_version(list_index):
-                # Without even a row count, it is an empty list that does not count as read.
+                # Without even a row count, it is an empty list that stands for a missing table.
                 shared_lists.publish_encoded_rows(list_index, b"")
         if result and result.status == QueryStatus.ANSWERED:
             self.next_query_at_by_table[table_id] = float("inf")
@@ -306,8 +310,7 @@ class AuthDataLoader:
             if self.process_context.is_first_process_of_role:
                 self._log_invalid_rows(_TABLE_NAME_BY_CACHED_TABLE_ID[table_id], rules)
         self.applied_version_by_table[table_id] = generation
-        if data:
-            mark_table_as_loaded(self.worker, _TABLE_NAME_BY_CACHED_TABLE_ID[table_id])
+        mark_table_as_loaded(self.worker, _TABLE_NAME_BY_CACHED_TABLE_ID[table_id], is_missing=not data)
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""

@@ -78,6 +78,7 @@ from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
 from workers.udp.overload import LostRequestWatch, OverloadLogger, random_salt_for_load_shedding
 from workers.udp.policy_tasks import TaskLinks
+from workers.udp.readiness_gate import create_readiness_gate
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import PreparedWorkerConfig
@@ -265,8 +266,8 @@ class UdpWorker:
         self.storage_client = StorageClient(process_context, worker, os.getpid() << 16)
         worker.features[PolicySqlClient] = PolicySqlClient(self.storage_client.query, worker.counters, worker.log)
         storage = process_context.config.storage
-        if storage.required_tables and storage.urls:  # before sql-only, which starts the policy
-            worker.features[DatabaseReadinessGate] = DatabaseReadinessGate(storage.required_tables)
+        # before sql-only, which starts the policy
+        worker.features[DatabaseReadinessGate] = create_readiness_gate(process_context.config, self.policy_script)
         if storage.mode in MIRRORED_TO_DB_MODES:
             worker.features[OnDemandBindingLoader] = OnDemandBindingLoader(
                 worker, self.storage_client.query, process_context.tables.storage_status.read

@@ -272,7 +272,7 @@ def open_table(runner: PolicyRunner, name: StrOrBytes) -> ScriptTable:
         return (
             runner.worker.features[PolicyServices]
             .tables[ensure_str(name)]
-            .with_write_hook(runner.ensure_worker_owns_request)
+            .with_write_hook(runner.ensure_worker_owns_request, runner)
         )
     except KeyError:
         raise ValueError(f"there is no [tables.{ensure_str(name)}]") from None

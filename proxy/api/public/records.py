@@ -190,9 +190,10 @@ class Table:
         """Store a value. `seconds` overrides the table's lifetime; 0 never expires.
 
         Returns:
-            False if the write was dropped, because another worker kept the table locked for 20 ms.
+            False if the write was dropped. That happens only in a cache, or for an emergency call.
 
         Raises:
+            TableError: The table is full, or another worker kept it locked for 20 ms.
             ValueError: The value is too large.
 
         Example:
@@ -204,6 +205,7 @@ class Table:
         """Return the value of `key`, after storing `value` if it was absent, in one atomic step.
 
         Raises:
+            TableError: The table is full or locked.
             ValueError: The value is too large.
 
         Example:
@@ -215,6 +217,9 @@ class Table:
         """Add to a counter atomically and return its new value.
 
         Each node keeps its own share of the count. Only `seconds` restarts this share's lifetime.
+
+        Raises:
+            TableError: The table is full or locked.
 
         Example:
             calls = request.table("calls_today").increment(user.aor)

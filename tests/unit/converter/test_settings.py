@@ -389,12 +389,6 @@ def test_unused_module_does_not_choose_the_database(tmp_path):
     assert "one database" not in decisions
 
 
-def test_address_and_domain_tables_are_required(tmp_path):
-    text = 'loadmodule "domain.so"\nroute { if (check_source_address(2)) exit; t_relay(); }'
-    settings, _ = convert_settings(tmp_path, text)
-    assert settings["storage"]["required_tables"] == ["address", "domain"]
-
-
 @pytest.mark.parametrize(
     ("head", "text"),
     [

@@ -44,7 +44,7 @@ def test_a_policy_counts_and_bans(tmp_path, settings):
     assert statuses == ["486", "404", "403"]
     assert kit.banned == {"192.0.2.1": 60}
     kit.advance(3_601)
-    assert kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] == "486"
+    assert kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] == "403", "a record does not expire by default"
 
 
 def test_undeclared_table_causes_a_500(tmp_path):

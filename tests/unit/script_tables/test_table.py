@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from proxy.errors import TableError
 from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SCRIPT_TABLE_KEY_BYTES, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.script_tables.record import (
@@ -21,7 +23,7 @@ from proxy.script_tables.table import (
     ScriptTable,
     delete_excess_tombstones,
     delete_expired_records,
-    write_record_evicting_if_full,
+    write_replicated_record,
 )
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
@@ -31,12 +33,12 @@ from proxy.versions.hlc import HybridClock
 class Bench:
     """A policy table with a manually advanced clock."""
 
-    def __init__(self, directory: Path, capacity: int = 100, seconds: int = 60) -> None:
+    def __init__(self, directory: Path, capacity: int = 100, seconds: int = 60, is_cache: bool = True) -> None:
         self.now_ms = 1_700_000_000_000
         self.counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
         self.records = SharedKeyValueStore.create(str(directory / "x.table"), capacity, seed=7)
         writer = KeyValueTableContext(1, HybridClock(), lambda: self.now_ms, self.counters)
-        self.table = ScriptTable("x", self.records, seconds, writer)
+        self.table = ScriptTable("x", self.records, seconds, writer, is_cache)
 
     def sweep(self) -> int:
         delete_expired_records(self.records, (1, 0, 0), self.now_ms, lambda: None)
@@ -118,15 +120,20 @@ def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
 
 def test_number_lives_as_long_as_its_longest_lived_part(bench):
     parts = (NodeShareOfTableValue((1, 2), 1, NEVER_EXPIRES, 4), NodeShareOfTableValue((2, 3), 1, bench.now_ms, 5))
-    assert write_record_evicting_if_full(
-        bench.records, b"x\0a", 0, encode_script_table_record(ScriptTableRecord(node_values=parts)), bench.counters
+    assert write_replicated_record(
+        bench.records,
+        b"x\0a",
+        0,
+        encode_script_table_record(ScriptTableRecord(node_values=parts)),
+        bench.counters,
+        True,
     )
     assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, NEVER_EXPIRES)
 
 
 def test_hook_runs_before_each_write(bench):
     calls = []
-    table = bench.table.with_write_hook(lambda: calls.append(bench.table.get("a")))
+    table = bench.table.with_write_hook(lambda: calls.append(bench.table.get("a")), None)
     table.set("a", 1)
     table.increment("a")
     table.get("a")
@@ -183,7 +190,7 @@ def test_corrupt_record_is_swept(bench):
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
     _, cas_token = bench.records.read_with_cas_token(b"x\0whole")
-    assert write_record_evicting_if_full(bench.records, b"x\0whole", cas_token, None, bench.counters), (
+    assert write_replicated_record(bench.records, b"x\0whole", cas_token, None, bench.counters, True), (
         "replication can still delete a record"
     )
     assert bench.records.count == 0
@@ -282,3 +289,38 @@ def test_removed_keys_evict_no_live_one(bench, live_count):
         delete_excess_tombstones(bench.records, replicated_version, lambda: None)
         assert bench.records.count == records
     assert {bench.table.get(f"account{number}") for number in range(live_count)} == {1}
+
+
+def fill(bench: Bench) -> list[str]:
+    """Add keys until the table rejects one, and return those that it has acknowledged."""
+    keys = []
+    with pytest.raises(TableError, match=r"\[tables.x\] is full"):  # noqa: PT012
+        for number in range(1_000):
+            assert bench.table.set(f"key {number}", number)
+            keys.append(f"key {number}")
+    return keys
+
+
+def test_full_table_rejects_new_keys_and_keeps_all_others(tmp_path):
+    bench = Bench(tmp_path, is_cache=False)
+    keys = fill(bench)
+    for write in (bench.table.increment, bench.table.setdefault):
+        with pytest.raises(TableError):
+            write("new", 1)
+    record = encode_script_table_record(
+        ScriptTableRecord(node_values=(NodeShareOfTableValue((1, 2), 1, NEVER_EXPIRES, 4),))
+    )
+    assert write_replicated_record(bench.records, b"x\0of a peer", 0, record, bench.counters, False)
+    assert [*map(bench.table.get, keys)] == [*range(100)]
+    assert bench.table.increment(keys[1]) == 2, "an existing key needs no room"
+    assert bench.table.remove(keys[0])
+    assert bench.table.set("new", 1), "a removed key makes room"
+
+
+def test_emergency_call_gets_no_error_from_a_full_table(tmp_path):
+    bench = Bench(tmp_path, is_cache=False)
+    keys = fill(bench)
+    assert not bench.table.with_write_hook(int, SimpleNamespace(is_emergency=True)).set("callback", 1)
+    with pytest.raises(TableError):
+        bench.table.with_write_hook(int, SimpleNamespace(is_emergency=False)).set("callback", 1)
+    assert None not in map(bench.table.get, keys)

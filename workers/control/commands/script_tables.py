@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.errors import TableError
 from proxy.script_tables.record import NEVER_EXPIRES, TableValue
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable, decode_record_or_default, validate_value
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
+    SERVICE_UNAVAILABLE,
     CommandError,
     CommandGroup,
     bytes_to_json_safe_str,
@@ -47,8 +49,8 @@ class ScriptTableCommands(CommandGroup):
             tables = self._process_context.tables.script_tables
             return {
                 "Tables": [
-                    {"name": name, "records": tables[name].total_item_count, "capacity": table_settings.capacity}
-                    for name, table_settings in self._process_context.config.tables.items()
+                    {"name": name, "records": tables[name].total_item_count, "capacity": tables[name].capacity}
+                    for name in self._process_context.config.tables
                 ]
             }
         listing: list[dict[str, Any]] = []
@@ -97,12 +99,18 @@ class ScriptTableCommands(CommandGroup):
             script_table.set(_to_bytes(key), stored_value, seconds)
         except ValueError as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: seconds: {error}") from None
+        except TableError as error:
+            raise CommandError(SERVICE_UNAVAILABLE, str(error)) from None
         return "OK"
 
     @command(changes=True, scope=Scope.REPLICATED, is_fast=True, parameters={"key": "The key."})
     def table_remove(self, table: str, key: str) -> str:
         """Delete a key from one of the policy's shared tables."""
-        if not self._open_table(table).remove(_to_bytes(key)):
+        try:
+            is_removed = self._open_table(table).remove(_to_bytes(key))
+        except TableError as error:
+            raise CommandError(SERVICE_UNAVAILABLE, str(error)) from None
+        if not is_removed:
             raise CommandError(NOT_FOUND, "Key not found")
         return "OK"
 
@@ -113,7 +121,9 @@ class ScriptTableCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
         table_context = KeyValueTableContext(process_context.config.node.id, self._clock, wall_ms, counters)
-        return ScriptTable(name, process_context.tables.script_tables[name], settings.seconds, table_context)
+        return ScriptTable(
+            name, process_context.tables.script_tables[name], settings.seconds, table_context, settings.cache
+        )
 
 
 def _format_value(value: TableValue, expires_at_ms: int) -> dict[str, Any]:
