@@ -178,12 +178,6 @@ KNOWN_FAILURES = (
         "in anycast with flapping routes, the BYE of a transferred call is rejected; the cause is not traced",
     ),
     KnownFailure(
-        {9100406: 1, 9100944: 1},
-        "nodes",
-        "the caller got no final response",
-        "the only 180 is lost in a restart or split, so the caller cancels only after the scenario has given up",
-    ),
-    KnownFailure(
         {9100972: 1},
         "nodes --faults=relays",
         "a re-INVITE got 500",

@@ -83,6 +83,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "6000483",  # a merge gives the leg that was hung up an earlier answer than the call's
         "6000250 7000948 7001197",  # in a split, the node without the record forwards the first 2xx of a hidden call
         "76851080162 --corrupt",  # the new holder repeats a transfer whose call has ended on the other node
+        "9100406 9100944",  # a carrier's only 180 is lost in a restart or a split, so its spare gets the call
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):
