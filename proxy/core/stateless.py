@@ -362,7 +362,7 @@ def _send_to_default_targets(request: ProxyRequest, may_rewrite_from_header: boo
     callee saw is no longer known.
     """
     targets = _stateless_targets(request)
-    is_hidden = request.forwarding.topology_hiding_state is not None  # as every call with a withheld number is
+    is_hidden = request.forwarding.topology_hiding_state is not None  # as a withheld number may be
     if (may_rewrite_from_header or is_hidden) and not request.has_own_route:
         request.forwarding.anonymize_from()
     return send_stateless_request(request, targets)

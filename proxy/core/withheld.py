@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cython
+
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.privacy import asks_for_identity_privacy
 from proxy.sip.header_ids import FROM
@@ -9,18 +11,19 @@ from proxy.sip.headers import NameAddr, parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
+if not cython.compiled:
+    from proxy.sip.grammar import find_byte
+
 
 def is_withheld(message: Message, changes: HeaderChanges | None) -> bool:
     """Return True if a request withholds the caller's number, by a privacy header or by its received or new From."""
     if asks_for_identity_privacy(message, changes):
         return True
-    index = message.first_header_index(FROM)
-    if _may_withhold(message.data, message.value_start[index], message.value_end[index]) and is_withheld_address(
-        message.from_addr
-    ):
+    start, uri_end = message.value_start[message.first_header_index(FROM)], message.from_offsets[3]
+    if _may_withhold(message.data, start, uri_end) and is_withheld_address(message.from_addr):
         return True
     new_from = b"" if changes is None else changes.new_header_value(FROM)
-    return len(new_from) > 0 and is_withheld_address(parse_name_addr(new_from))
+    return _may_withhold(new_from, 0, len(new_from)) and is_withheld_address(parse_name_addr(new_from))
 
 
 def is_withheld_address(sender: NameAddr) -> bool:
@@ -37,10 +40,19 @@ def is_withheld_address(sender: NameAddr) -> bool:
 
 
 def _may_withhold(data: bytes, start: int, end: int) -> bool:
-    """Return False if `data[start:end]` certainly has neither "anonymous" nor "restricted". This saves parsing it."""
-    p = data
-    for offset in range(start, end - 1):
-        first, second = p[offset] | 0x20, p[offset + 1] | 0x20
-        if (first == ord("y") and second == ord("m")) or (first == ord("c") and second == ord("t")):
+    """Return False if `data[start:end]` certainly has neither "anonymous" nor ":restricted". This saves parsing it."""
+    return (
+        _has_pair(data, start, end, ord("y"), ord("m"))
+        or _has_pair(data, start, end, ord("Y"), ord("m"))
+        or _has_pair(data, start, end, ord(":"), ord("r"))
+    )
+
+
+def _has_pair(data: bytes, start: int, end: int, first: int, second: int) -> bool:
+    """Return True if the byte `first` is followed by the letter `second`, in either case."""
+    offset = find_byte(data, start, end, first)
+    while 0 <= offset < end - 1:
+        if data[offset + 1] | 0x20 == second:
             return True
+        offset = find_byte(data, offset + 1, end, first)
     return False

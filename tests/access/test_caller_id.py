@@ -160,6 +160,12 @@ def test_policy_and_callee_agree_on_what_is_withheld(tmp_path, sender, is_withhe
     assert (CARRIER in invite.header("Contact")) != is_withheld
 
 
+def test_topology_that_a_carrier_has_hidden_is_not_hidden_again(tmp_path):
+    kit = make_kit(tmp_path, TO_PHONE)
+    invite = kit.request("INVITE", aor(BOB), caller="sip:anonymous@anonymous.invalid", source=CARRIER)[-1]
+    assert invite.header("Contact") == f"<sip:anonymous@{CARRIER}>"
+
+
 def test_emergency_centre_sees_a_withheld_number(tmp_path):
     kit = make_kit(tmp_path, f'request.relay("sip:112@{UNLISTED}")')
     assert send_as_alice(kit, aor("112"), {"Privacy": "id"})[-1].message.from_uri.decode() == aor(ALICE)

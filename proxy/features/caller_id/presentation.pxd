@@ -17,5 +17,5 @@ cpdef protect_caller_id(ProxyRequest request, list targets, bint is_for_gateways
 cdef bint _has_asserted_identity(ForwardingState forwarding) except -1
 @cython.locals(forwarding=ForwardingState, received=NameAddr, sender=NameAddr, name=bytes)
 cdef _remove_other_number_from_name(ProxyRequest request)
-@cython.locals(forwarding=ForwardingState, message=Message, index=int)
-cdef _hide_number(ProxyRequest request, list targets, bint is_default_target)
+@cython.locals(message=Message, index=int)
+cdef _remove_revealing_headers(ForwardingState forwarding, list targets, bint is_default_target)

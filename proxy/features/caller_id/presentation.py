@@ -60,7 +60,8 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_fo
         if untrusted or (has_auth and (is_user or is_asserted)):
             _withhold(forwarding, is_asserted, len(untrusted) > 0)
         if untrusted:
-            _hide_number(request, untrusted, targets is None)
+            _remove_revealing_headers(forwarding, untrusted, targets is None)
+            _hide_topology(forwarding, untrusted, is_asserted)
 
 
 def _has_asserted_identity(forwarding: ForwardingState) -> bool:
@@ -126,11 +127,9 @@ def _withhold(forwarding: ForwardingState, is_asserted: bool, is_for_untrusted: 
     request_identity_privacy(forwarding)
 
 
-def _hide_number(request: ProxyRequest, targets: list[Target], is_default_target: bool) -> None:
-    """Keep Contact, Via, the identity headers and any other header that has the caller's number from `targets`."""
-    forwarding, message = request.forwarding, request.message
-    numbers = _list_caller_numbers(forwarding)
-    names = list(PRIVATE_HEADERS)
+def _remove_revealing_headers(forwarding: ForwardingState, targets: list[Target], is_default_target: bool) -> None:
+    """Keep the identity headers, and any other header that has the caller's number, from `targets`."""
+    message, numbers, names = forwarding.message, _list_caller_numbers(forwarding), list(PRIVATE_HEADERS)
     references = list_reference_headers(message)  # they name calls that the callee knows
     for index in range(message.header_count):
         is_free_text = message.header_id[index] in _FREE_TEXT_HEADERS and index not in references
@@ -138,13 +137,22 @@ def _hide_number(request: ProxyRequest, targets: list[Target], is_default_target
             names.append(message.data[message.name_start[index] : message.value_start[index]].rstrip(b": \t\r\n"))
     for name in names if is_default_target else ():
         forwarding.header_changes().remove(name)
-    while targets:
-        target = targets.pop()
+    flows = [*targets]
+    for target in flows:
         target.removed_headers = (*(target.removed_headers or ()), *names)
         if target.fallback_outbound_flow is not None:
-            targets.append(target.fallback_outbound_flow)
-    hiding = forwarding.topology_hiding_state or TopologyHidingState()
-    prefix = hiding.call_id_prefix or (MASKED_CALL_ID_PREFIX if _contains_any(message.call_id, numbers) else b"")
+            flows.append(target.fallback_outbound_flow)
+
+
+def _hide_topology(forwarding: ForwardingState, targets: list[Target], is_asserted: bool) -> None:
+    """Hide Contact and Via, and a Call-ID that has the caller's number, unless a trusted sender has done so."""
+    message, hiding = forwarding.message, forwarding.topology_hiding_state or TopologyHidingState()
+    is_local = all(target.remote_binding is None for target in targets)  # another site's Route signs the Call-ID
+    masks_call_id = is_local and _contains_any(message.call_id, _list_caller_numbers(forwarding))
+    users = {number_in(message.header(header)).lower() for header in (FROM, CONTACT)}
+    if is_asserted and not masks_call_id and users <= {b"", b"anonymous"}:
+        return
+    prefix = hiding.call_id_prefix or (MASKED_CALL_ID_PREFIX if masks_call_id else b"")
     forwarding.adds_record_route = True
     forwarding.topology_hiding_state = TopologyHidingState(hiding.flags.replace(FLAG_KEEP_CONTACT_USER, b""), prefix)
 
