@@ -82,4 +82,4 @@ TARGET_FROM_SIGNED_ROUTE_FLAG: Final = 4
 # Request-URI and Route of a request that has a To tag but not our signed Route
 TARGET_FROM_UNSIGNED_ROUTE_FLAG: Final = 8
 TARGET_DENIED_AS_TOLL_FRAUD_FLAG: Final = 16  # added when the check has failed
-TARGET_FROM_MESSAGE_FLAG: Final = 32  # the Request-URI of an untrusted sender's MESSAGE
+TARGET_FROM_REQUEST_URI_FLAG: Final = 32  # the Request-URI of an untrusted sender's MESSAGE or INVITE

@@ -31,7 +31,7 @@ COSTLY_RELAYS = {
     "next hop": (f'request.relay(None, next_hop="sip:{UNLISTED}"{{}})', aor(ABROAD)),
     "changed host": ('request.change_uri(host="192.0.2.70")\nrequest.relay(None{})', aor(ABROAD)),
     "foreign URI": ("request.relay(None{})", f"sip:{ABROAD}@{UNLISTED}"),
-    "gateway's address": ("request.relay(None{})", f"sip:{ABROAD}@{CARRIER}"),
+    "gateway's address": ("request.relay(None{})", f"sip:conference@{CARRIER}"),
     "emergency number elsewhere": ("request.relay(None{})", f"sip:112@{UNLISTED}"),
     "service at the sender's host": ('request.relay(request.uri.replace(user="echo"){})', f"sip:1@{UNLISTED}"),
 }
@@ -136,6 +136,20 @@ def test_unlisted_voicemail_server_sends_mwi_in_the_users_name(tmp_path):
     assert (
         kit.request("NOTIFY", aor(BOB), caller=aor(BOB), source=UNLISTED, headers=event)[-1].destination == BOBS_PHONE
     )
+
+
+@pytest.mark.parametrize(
+    ("body", "source", "is_relayed"),
+    [
+        ("request.relay()", ALICES_PHONE, False),
+        ("request.relay()", TRUSTED, True),
+        ("request.relay(request.uri)", ALICES_PHONE, True),
+        (f'request.relay(next_hop="sip:{CARRIER}")', ALICES_PHONE, True),
+    ],
+)
+def test_user_dials_no_number_at_a_gateways_address(tmp_path, body, source, is_relayed):
+    sent = send_as_alice(make_kit(tmp_path, body), f"sip:{ABROAD}@{CARRIER}", source=source)
+    assert sent[-1].line.startswith("INVITE" if is_relayed else "403")
 
 
 def test_trunk_is_known_by_its_address(tmp_path):

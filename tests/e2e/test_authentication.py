@@ -86,10 +86,12 @@ def test_softphone_with_wrong_password_gets_401(baresip: Callable[..., Baresip])
     assert wait_until(lambda: "401 Unauthorized" in mallory.output, 20)
 
 
-def test_500_wrong_passwords_are_all_rejected(guesser: GuesserFactory) -> None:
-    guessers = [guesser(user) for user in ("alice", "bob", "nobody", "somebody")]
-    statuses = {guessers[n % 4].guess(f"guess {n}", n) for n in range(500)}
-    assert statuses == {401}
+def test_all_workers_together_check_only_ten_wrong_passwords(guesser: GuesserFactory) -> None:
+    for user in ("bob", "nobody"):
+        intruder = guesser(user)
+        assert [intruder.guess(f"guess {n}", n) for n in range(50)] == [401] * 10 + [503] * 40
+        assert intruder.guess(PASSWORD, 50) == 503
+    assert guesser("bob").guess(PASSWORD, 0) == 200
 
 
 def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, guesser: GuesserFactory) -> None:

@@ -17,6 +17,7 @@ cdef class AccessGuard(Feature):
     cpdef object on_in_dialog_request(self, ForwardingState forwarding_state, object policy)
     @cython.locals(received=ServerRequest, forwarding=ForwardingState, message=Message, may_replace=bint)
     cpdef before_relay(self, object request, list targets)
+    cpdef on_relay_without_explicit_target(self, ForwardingState forwarding_state, Target target, bint has_own_route)
     @cython.locals(status=int)
     cpdef int check_destination(
         self, ForwardingState forwarding_state, Target target, Address address,

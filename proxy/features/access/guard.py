@@ -25,13 +25,16 @@ from proxy.features.access.branch_check import (
 from proxy.features.access.mailbox import check_mailbox_branch, is_about_mailbox, restore_mailbox
 from proxy.features.access.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.access.replaces import check_referenced_calls
+from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
-from proxy.features.topology_hiding.dialog_references import is_refer, may_reference_dialog
+from proxy.features.toll_fraud.destinations import is_dialled_number, mark_target_as_senders_choice
+from proxy.features.topology_hiding.dialog_references import find_referenced_party, is_refer, may_reference_dialog
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
-from proxy.sip.header_ids import EVENT
+from proxy.sip.header_ids import EVENT, REPLACES
 from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.sip.grammar import find_byte
@@ -69,6 +72,13 @@ class AccessGuard(Feature):
             if may_replace and is_table_enforced(received.worker):
                 check_referenced_calls(request)
 
+    def on_relay_without_explicit_target(
+        self, forwarding_state: ForwardingState, target: Target, has_own_route: bool
+    ) -> None:
+        """Keep a user from bypassing the policy's barring and limits by dialling a number at a gateway's address."""
+        if forwarding_state.is_invite and not has_own_route and _dials_number_elsewhere(forwarding_state):
+            mark_target_as_senders_choice(forwarding_state, target)
+
     def check_destination(
         self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
     ) -> int:
@@ -95,6 +105,21 @@ def _needs_check(request: ProxyRequest) -> bool:
         return forwarding.dialog_id == PLACEHOLDER_DIALOG_ID
     sender = find_verified_sending_leg(forwarding)
     return sender is None or not sender.is_gateway()  # which includes any server that the policy has chosen
+
+
+def _dials_number_elsewhere(forwarding: ForwardingState) -> bool:
+    """Return True for a user's new call to a number at another host."""
+    worker, uri = forwarding.worker, parse_uri(forwarding.request_uri)
+    if not forwarding.authenticated_caller or DefaultChecks not in worker.features:
+        return False
+    is_elsewhere = not worker.server_identity.is_ours(uri) or len(forwarding.get_remaining_routes()) > 0
+    return is_elsewhere and is_dialled_number(uri.user) and not _replaces_tracked_call(forwarding)
+
+
+def _replaces_tracked_call(forwarding: ForwardingState) -> bool:
+    """Return True for the INVITE of an attended transfer, which goes to the Contact of a party, such as a gateway."""
+    replaces = forwarding.message.header(REPLACES)
+    return replaces is not None and find_referenced_party(forwarding.worker, replaces) is not None
 
 
 def _has_mailbox_check(forwarding: ForwardingState) -> bool:

@@ -8,7 +8,7 @@ checked.
     TARGET_FROM_3XX_OR_REFER_FLAG    never allowed: the policy must route these itself
     TARGET_FROM_SIGNED_ROUTE_FLAG    allowed if the dialog's recipient is at a protected address
     TARGET_FROM_UNSIGNED_ROUTE_FLAG  allowed if the sender is trusted or has authenticated
-    TARGET_FROM_MESSAGE_FLAG         allowed unless it leads to a gateway, because a MESSAGE has no CDR
+    TARGET_FROM_REQUEST_URI_FLAG     allowed unless it leads to a gateway, where it would bypass the policy's limits
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from proxy.limits.counters import REQUESTS_TO_FORBIDDEN_TARGETS
 from proxy.registrar.layout import (
     TARGET_DENIED_AS_TOLL_FRAUD_FLAG,
     TARGET_FROM_3XX_OR_REFER_FLAG,
-    TARGET_FROM_MESSAGE_FLAG,
     TARGET_FROM_REGISTRATION_FLAG,
+    TARGET_FROM_REQUEST_URI_FLAG,
     TARGET_FROM_SIGNED_ROUTE_FLAG,
     TARGET_FROM_UNSIGNED_ROUTE_FLAG,
 )
@@ -84,10 +84,11 @@ def is_destination_allowed(forwarding_state: ForwardingState, target: Target, ad
         is_known = bool(forwarding_state.authenticated_caller) or is_trusted_source(worker, forwarding_state.source)
         is_allowed = is_known or forwarding_state.message.method not in _CHARGEABLE_METHODS
         origin = "in-dialog target"
-    elif target.uri_source_flags == TARGET_FROM_MESSAGE_FLAG:
+    elif target.uri_source_flags == TARGET_FROM_REQUEST_URI_FLAG:
         is_gateway = _is_gateway_host(worker, normalize_host_of_address(address))
         is_allowed = not is_gateway and not _uri_has_gateway_host_name(worker, target.uri)
-        origin = "MESSAGE target"
+        is_allowed = is_allowed or (forwarding_state.is_invite and len(target.next_hop) > 0)  # set by the policy
+        origin = forwarding_state.message.method + " target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
     if not is_allowed:
@@ -153,8 +154,8 @@ def mark_target_as_redirected(forwarding_state: ForwardingState, target: Target)
         target.uri_source_flags = TARGET_FROM_3XX_OR_REFER_FLAG
 
 
-def mark_target_of_message(forwarding_state: ForwardingState, target: Target) -> None:
-    """Record that a MESSAGE goes to the host that its sender has named, unless that sender is trusted."""
+def mark_target_as_senders_choice(forwarding_state: ForwardingState, target: Target) -> None:
+    """Record that a request goes to the host that its sender has named, unless that sender is trusted."""
     worker = forwarding_state.worker
     if target.uri_source_flags or Authentication not in worker.features:
         return
@@ -162,7 +163,7 @@ def mark_target_of_message(forwarding_state: ForwardingState, target: Target) ->
     if is_senders_choice and (
         forwarding_state.authenticated_caller or not is_trusted_source(worker, forwarding_state.source)
     ):
-        target.uri_source_flags = TARGET_FROM_MESSAGE_FLAG
+        target.uri_source_flags = TARGET_FROM_REQUEST_URI_FLAG
 
 
 # -- bindings --------------------------------------------------------------------------------------
@@ -387,6 +388,11 @@ def _is_allowed_alternate_host(worker: WorkerContext, party_host: bytes, other_h
     return is_cluster_node or are_same_carrier_or_pbx(worker, party_host, other_host)
 
 
+def is_dialled_number(user: bytes) -> bool:
+    """Return True if a gateway might dial the user part of a URI."""
+    return _DIALLED_NUMBER_PATTERN.search(unescape_user(user)) is not None
+
+
 def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool:
     """Return True if the Request-URI of an in-dialog request contains a phone number that the
     dialog has not used before.
@@ -396,7 +402,7 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
     """
     user = parse_uri(request_uri).user
-    if user == number or _DIALLED_NUMBER_PATTERN.search(unescape_user(user)) is None:
+    if user == number or not is_dialled_number(user):
         return False
     return not contact or user != parse_uri(contact).user
 

@@ -13,7 +13,7 @@ from proxy.features.toll_fraud.destinations import (
     build_route_params_for_trusted_parties,
     is_destination_allowed,
     mark_target_as_redirected,
-    mark_target_of_message,
+    mark_target_as_senders_choice,
     sip_status_for_denied_target,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
@@ -62,7 +62,7 @@ class TollFraudGuard(Feature):
         elif not has_own_route and len(forwarding_state.message.to_tag) > 0:
             target.uri_source_flags = TARGET_FROM_UNSIGNED_ROUTE_FLAG
         elif not has_own_route and forwarding_state.message.method == "MESSAGE":
-            mark_target_of_message(forwarding_state, target)
+            mark_target_as_senders_choice(forwarding_state, target)
 
     def check_destination(
         self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
