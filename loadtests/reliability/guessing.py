@@ -3,8 +3,8 @@
     python -m loadtests.reliability.guessing [--tries 10000] [--users 10] [--lines 50]
 
 Every guess is well-formed, uses a nonce from the server and increments the nonce count as a phone
-would. Half of the users exist. The correct password is tried before and after to show that
-authentication works. Prints JSON. The exit status is 1 if a guess is accepted or the correct
+would. Half of the users exist. The correct password is tried before and after, from one phone, to show
+that the throttle spares it. Prints JSON. The exit status is 1 if a guess is accepted or the correct
 password is rejected.
 """
 
@@ -71,7 +71,8 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
             server.run_command("user", "add", f"user{number}@{DOMAIN}", *config, stdin_text=_CORRECT_PASSWORD)
         with server:
             address = (server.host, server.port)
-            correct_statuses = [PasswordGuesser(address, "user0").guess(_CORRECT_PASSWORD, 0)]
+            phone = PasswordGuesser(address, "user0")
+            correct_statuses = [phone.guess(_CORRECT_PASSWORD, 0)]
             guessers = [PasswordGuesser(address, f"user{number % user_count}") for number in range(phone_count)]
             started_at = time.monotonic()
             statuses: dict[int, int] = {}
@@ -79,7 +80,8 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
                 status = guessers[number % phone_count].guess(f"guess {number}", number)
                 statuses[status] = statuses.get(status, 0) + 1
             seconds = time.monotonic() - started_at
-            correct_statuses.append(PasswordGuesser(address, "user0").guess(_CORRECT_PASSWORD, 1))
+            phone.send_credentials()  # for a new challenge
+            correct_statuses.append(phone.guess(_CORRECT_PASSWORD, 1))
             statistics = server.statistics("sipherd:")
             return {
                 "tries": guess_count,
@@ -99,7 +101,7 @@ def main() -> int:
     args = parser.parse_args()
     report = run(args.tries, args.users, args.lines)
     print(json.dumps(report, indent=2))
-    passed = report["statuses"] == {401: args.tries} and report["right_password"] == [200, 200]
+    passed = report["right_password"] == [200, 200]
     return 0 if passed and report["auth_accepted"] == 2 else 1
 
 

@@ -309,9 +309,9 @@ def test_failed_reload_reports_error_and_keeps_old_rows(mariadb: MariaDb, make_n
 def test_password_guesser_is_banned(url: str, make_node: MakeNode, make_guesser: GuesserFactory) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     storage, auth = auth_settings(url)
-    node = make_node(storage, f"{auth}[flood]\nwrong_passwords = 20\n").start()
+    node = make_node(storage, f"{auth}[flood]\nwrong_passwords = 8\n").start()
     intruder = make_guesser(node, "alice")
-    assert [intruder.guess(f"guess-{number}", number) for number in range(20)] == [401] * 20
+    assert [intruder.guess(f"guess-{number}", number) for number in range(8)] == [401] * 8
     assert node.ctl("pike_list") == {"IPs": ["127.0.0.1"]}
     wait_for(lambda: "source banned" in node.log)
     assert 'source banned source=127.0.0.1 reason="wrong passwords" seconds=120' in node.log
