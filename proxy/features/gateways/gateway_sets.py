@@ -49,10 +49,10 @@ class ApproximateCallCount:
 
 
 class FailoverTimeouts:
-    """The timeouts after which a gateway set fails over to the next gateway."""
+    """The timeouts after which a gateway set fails over. The defaults apply to routes, and equal a set's defaults."""
 
     def __init__(
-        self, response_timeout: float = 4.0, max_post_dial_delay: float = 0.0, is_183_ignored_as_ringing: bool = False
+        self, response_timeout: float = 4.0, max_post_dial_delay: float = 20.0, is_183_ignored_as_ringing: bool = False
     ) -> None:
         self.response_timeout = response_timeout  # seconds until the first response
         self.max_post_dial_delay = max_post_dial_delay  # seconds until ringing; 0: no limit
