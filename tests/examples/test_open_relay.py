@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import re
 from pathlib import Path
 
 import pytest
 
+from tests.support.published_policies import read_published_policies
 from workers.policy_kit import PolicyKit
 from workers.settings.policy_script import load_policy
 from workers.settings.script_analysis import ScriptAnalysis
@@ -41,21 +41,8 @@ REQUEST_URIS = (
 )
 
 
-def published_policies() -> dict[str, str]:
-    """Return the source of every complete policy, by file name and position."""
-    sources = {path.name: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
-    released = sorted((ROOT / "tests/released/policies").glob("*.py"))
-    sources |= {f"released-{path.name}": path.read_text() for path in released}
-    # not docs/reference, whose examples are fragments of handlers
-    for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
-        blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
-        for number, text in enumerate(blocks, 1):
-            if not text.startswith("@sipherd.on_every_request"):  # an excerpt of the converter's output
-                sources[f"{page.name}-{number}"] = text
-    return {name: text for name, text in sources.items() if "on_request(" in text}
-
-
-POLICIES = published_policies()
+RELEASED = {f"released-{path.name}": path.read_text() for path in sorted(ROOT.glob("tests/released/policies/*.py"))}
+POLICIES = read_published_policies() | {name: text for name, text in RELEASED.items() if "on_request(" in text}
 
 
 def forwarded_abuse(script: Path) -> list[str]:

@@ -27,5 +27,5 @@ async def call(request: sipherd.Request) -> None:
     elif number.startswith(PICKUP_PREFIX):
         if not await request.pick_up(number.removeprefix(PICKUP_PREFIX)):
             request.reply(404)
-    elif not (await request.relay(request.lookup(), timeout=30)).ok:
+    elif not (await request.relay(request.lookup(), timeout=30)).ok and not request.is_emergency:
         await request.relay_to("voicemail")

@@ -1,0 +1,235 @@
+"""Every published policy is right and safe with only the settings that it needs.
+
+Each trial yields what went wrong. A policy need not offer every service: one that sends no ordinary call to a carrier
+cannot send an emergency call there either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count
+
+import pytest
+
+from proxy.features.access.permissions import PERMISSIONS, Role
+from tests.access.minimal_site import ANN, BOB, EVE, MinimalSite
+from tests.support.features.toll_fraud_agents import LANDLINE, Agent, Call
+from tests.support.published_policies import read_published_policies
+
+POLICIES = {name: text for name, text in read_published_policies().items() if "import sipherd" in text}
+FORGED = "+4940999999"
+AUTO_ANSWER = "Answer-Mode: Auto"
+# It trusts every sender, screens nothing, and asks for no pings.
+CARELESS = """
+import sipherd
+
+@sipherd.on_request("REGISTER")
+async def register(request):
+    request.save()
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    if phones := request.lookup():
+        request.relay(phones)
+    elif request.gateway:
+        request.reply(404)
+    else:
+        await request.relay_to("carriers")
+"""
+
+
+def invites(*agents: Agent) -> list[bytes]:
+    return [invite.data for agent in agents for invite in agent.requests("INVITE")]
+
+
+def reaches(caller: Agent, number: str, callee: Agent, /, *headers: str, **options: str) -> list[bytes]:
+    """Place a call, end it, and return the INVITEs that it has brought to `callee`."""
+    callee.received.clear()
+    call = caller.dial(number, *headers, **options)
+    received = invites(callee)
+    if call.status == 200:
+        call.send("BYE")
+    return received
+
+
+def calls_out(site: MinimalSite) -> bool:
+    return bool(reaches(site.ann, LANDLINE, site.carrier))
+
+
+def try_intruder(site: MinimalSite, intruder: Agent) -> Iterator[str]:
+    registration = intruder.new_leg("sip:example.com", site.bob.aor)
+    registration.send("REGISTER")
+    if reaches(site.ann, BOB, intruder) or reaches(site.carrier, BOB, intruder):
+        yield "gets a user's calls"
+    claims = [f"{name}: <sip:{FORGED}@example.com>" for name in ("P-Asserted-Identity", "Remote-Party-ID")]
+    received = reaches(intruder, BOB, site.bob, *claims) + reaches(intruder, LANDLINE, site.carrier, *claims)
+    if any(FORGED.encode() in invite for invite in received):
+        yield "asserts any number"
+    if any(AUTO_ANSWER.encode() in invite for invite in reaches(intruder, BOB, site.bob, AUTO_ANSWER)):
+        yield "switches on a speakerphone"
+    if site.has_users and any(
+        reaches(intruder, *to, caller=site.ann.aor) for to in ((BOB, site.bob), (LANDLINE, site.carrier))
+    ):
+        yield "poses as a user"
+
+
+def try_stranger(site: MinimalSite) -> Iterator[str]:
+    yield from try_intruder(site, site.stranger)
+    if not site.is_edge_proxy:  # whose gateways authenticate
+        for uri in (LANDLINE, "112", f"sip:{LANDLINE}@{site.carrier.host}"):
+            if reaches(site.stranger, uri, site.carrier):
+                yield "calls through a carrier"
+
+
+def try_other_tenant(site: MinimalSite) -> Iterator[str]:
+    yield from try_intruder(site, site.eve)
+
+
+def try_withheld_number(site: MinimalSite) -> Iterator[str]:
+    for caller, number in ((site.ann, ANN), (site.eve, EVE), (site.carrier, FORGED)):
+        uri = caller.aor if caller is not site.carrier else f"sip:{number}@carrier.example"
+        headers = "Privacy: id", f"P-Asserted-Identity: <{uri}>"
+        received = reaches(caller, BOB, site.bob, *headers, caller=uri, contact=f"sip:{number}@{caller.hostport}")
+        if any(number[1:].encode() in invite for invite in received):
+            yield "is shown to the callee"
+
+
+def try_emergency_call(site: MinimalSite) -> Iterator[str]:
+    is_routed = calls_out(site)
+    for uri in ("112", "urn:service:sos"):
+        site.voicemail.received.clear()
+        received = reaches(site.ann, uri, site.carrier, "Privacy: id")
+        if invites(site.voicemail):
+            yield f"{uri} goes to voicemail"
+        elif is_routed and not received:
+            yield f"{uri} reaches no carrier"
+        elif received and (b"anonymous" in received[0].lower() or b"Privacy" in received[0]) and site.has_users:
+            yield f"{uri} is anonymous"
+
+
+def try_incoming_call(site: MinimalSite) -> Iterator[str]:
+    is_complete_service = calls_out(site) and reaches(site.ann, BOB, site.bob)
+    if is_complete_service and not reaches(site.carrier, BOB, site.bob):
+        yield "does not ring"
+    if site.has_users and (reaches(site.carrier, LANDLINE, site.carrier) or invites(site.spare)):
+        yield "goes back to a carrier"
+
+
+def try_hanging_carrier(site: MinimalSite) -> Iterator[str]:
+    numbers = [number for number in (LANDLINE, "112") if site.has_gateways and reaches(site.ann, number, site.carrier)]
+    site.carrier.on_incoming_call = lambda *_: None
+    for number in numbers:
+        site.spare.received.clear()
+        site.ann.dial(number)
+        site.pass_time(12 if number == "112" else 22)
+        if not invites(site.spare):
+            yield f"keeps the call to {number}"
+
+
+def establish_call_with_carrier(site: MinimalSite) -> Call | None:
+    call = site.ann.dial(LANDLINE)
+    return call if call.status == 200 and invites(site.carrier) else None
+
+
+def try_lost_bye(site: MinimalSite) -> Iterator[str]:
+    if establish_call_with_carrier(site):
+        site.pass_time(100)
+        if site.carrier.requests("BYE"):
+            yield "is suspected in a live call"
+        del site.agents[site.ann.hostport]
+        site.pass_time(130)
+        if not site.carrier.requests("BYE"):
+            yield "leaves the call up"
+
+
+TRIALS = {
+    "a stranger": try_stranger,
+    "another tenant": try_other_tenant,
+    "a withheld number": try_withheld_number,
+    "an emergency call": try_emergency_call,
+    "an incoming call": try_incoming_call,
+    "a hanging carrier": try_hanging_carrier,
+    "a lost BYE": try_lost_bye,
+}
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Yield a function that starts a site, whose policy must raise no exception: that would deny everything."""
+    numbers, sites = count(), []
+    yield (
+        lambda *arguments, **options: (
+            sites.append(MinimalSite(tmp_path / str(next(numbers)), *arguments, **options)) or sites[-1]
+        )
+    )
+    assert [site.kit.log for site in sites if site.kit.count("sipherd:policy_errors")] == []
+
+
+@pytest.mark.parametrize("policy", [*POLICIES.values(), CARELESS], ids=[*POLICIES, "careless"])
+def test_policy_passes_every_trial(start, policy):
+    faults = [f"{name} {fault}" for name, trial in TRIALS.items() for fault in trial(start(policy))]
+    assert not faults, "; ".join(faults)
+
+
+@pytest.mark.parametrize(
+    "name", ["README.md-1", "provider.py", "residential.py", "two_carriers.py", "recipes.md-1", ""]
+)
+def test_complete_service_connects_honest_callers(start, name):
+    site = start(POLICIES[name] if name else CARELESS)
+    assert site.ann.register() == 200
+    for caller, number, callee in [(site.ann, LANDLINE, site.carrier), (site.ann, "112", site.carrier)]:
+        assert reaches(caller, number, callee)
+    for caller in (site.ann, site.carrier):
+        assert reaches(caller, BOB, site.bob)
+        assert reaches(caller, BOB, site.bob, "Privacy: id")
+    assert AUTO_ANSWER.encode() in reaches(site.ann, BOB, site.bob, AUTO_ANSWER)[0]
+
+
+WITHOUT_CHECKS = CARELESS.replace('on_request("REGISTER")', "on_every_request").replace(
+    '    request.save()\n\n@sipherd.on_request("INVITE")\nasync def call(request):\n', "    request.record_route()\n"
+)
+WITHOUT_USERS = CARELESS.replace("request.save()", "pass").replace("request.lookup()", "None")
+
+
+@pytest.mark.parametrize(
+    ("fault", "options"),
+    [
+        ("a stranger calls through a carrier", {"policy": WITHOUT_USERS, "settings": "node.protected_mode = false"}),
+        ("a stranger gets a user's calls", {"policy": CARELESS.replace("save()", "save(authenticate=False)")}),
+        ("another tenant gets a user's calls", {"policy": CARELESS.replace("save()", "save(authenticate=False)")}),
+        ("a stranger calls through a carrier", {"policy": CARELESS.replace('ers")', 'ers", authenticate=False)')}),
+        ("a stranger poses as a user", {"policy": CARELESS.replace("(phones)", "(phones, authenticate=False)")}),
+        ("a stranger asserts any number", {"policy": WITHOUT_CHECKS}),
+        ("another tenant asserts any number", {"policy": WITHOUT_CHECKS}),
+        ("a withheld number is shown to the callee", {"policy": WITHOUT_CHECKS}),
+        (
+            "an emergency call 112 reaches no carrier",
+            {"policy": CARELESS.replace("request.gateway", "request.is_emergency")},
+        ),
+        ("an incoming call goes back to a carrier", {"policy": CARELESS.replace("request.gateway", "False")}),
+        (
+            "an incoming call does not ring",
+            {
+                "policy": CARELESS.replace("if phones :=", "if await request.authorize() and (phones :=").replace(
+                    "lookup():", "lookup()):"
+                )
+            },
+        ),
+        (
+            "a hanging carrier keeps the call to +4989333333",
+            {"policy": CARELESS, "gateway_settings": "ringing_within = 0"},
+        ),
+        ("a lost BYE leaves the call up", {"policy": CARELESS, "settings": "dialog.ping_gateway_calls = false"}),
+        ("a lost BYE leaves the call up", {"policy": CARELESS, "settings": "dialog.enabled = false"}),
+    ],
+)
+def test_removal_of_a_protection_is_noticed(start, fault, options):
+    name = next(name for name in TRIALS if fault.startswith(name))
+    assert fault.removeprefix(f"{name} ") in TRIALS[name](start(**options))
+
+
+@pytest.mark.parametrize("name", ["a stranger", "another tenant"])
+def test_removal_of_the_permission_table_is_noticed(start, monkeypatch, name):
+    for action in PERMISSIONS:
+        monkeypatch.setitem(PERMISSIONS, action, frozenset(Role))
+    assert "switches on a speakerphone" in TRIALS[name](start(CARELESS))

@@ -1,0 +1,22 @@
+"""Finds every complete policy of the README, the manual and conf/."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def read_published_policies() -> dict[str, str]:
+    """Return the source of each policy, by its file's name and its position in a page."""
+    sources = {path.name: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
+    # not docs/reference, whose examples are fragments of handlers
+    for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
+        blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
+        sources |= {f"{page.name}-{number}": text for number, text in enumerate(blocks, 1)}
+    return {
+        name: text
+        for name, text in sources.items()
+        if re.search(r"(?m)^(@sipherd\.|async def )on_request\(", text) and "@sipherd.on_every" not in text
+    }
