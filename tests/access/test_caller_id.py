@@ -166,6 +166,17 @@ def test_topology_that_a_carrier_has_hidden_is_not_hidden_again(tmp_path):
     assert invite.header("Contact") == f"<sip:anonymous@{CARRIER}>"
 
 
-def test_emergency_centre_sees_a_withheld_number(tmp_path):
-    kit = make_kit(tmp_path, f'request.relay("sip:112@{UNLISTED}")')
-    assert send_as_alice(kit, aor("112"), {"Privacy": "id"})[-1].message.from_uri.decode() == aor(ALICE)
+@pytest.mark.parametrize("way", range(4))
+@pytest.mark.parametrize(
+    ("body", "uri"),
+    [
+        (TO_CARRIER, aor(ALICE)),
+        (f"if await request.authorize():\n  {TO_CARRIER}", aor(ALICE)),
+        (f'request.relay("sip:112@{UNLISTED}")', aor(ALICE)),
+        (f'request.change_from(name="", uri="{aor("+49305550")}")\n{TO_CARRIER}', aor("+49305550")),
+    ],
+)
+def test_emergency_centre_sees_a_withheld_number(tmp_path, body, uri, way):
+    invite = send_as_alice(make_kit(tmp_path, body), aor("112"), list_ways_to_withhold(aor(ALICE))[way])[-1]
+    assert invite.header("From").startswith(f"<{uri}>")
+    assert (invite.header("P-Asserted-Identity"), invite.header("Privacy")) == (f"<{uri}>", None)

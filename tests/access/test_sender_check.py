@@ -22,6 +22,8 @@ from tests.access.careless_policy import (
 # Each way to reach a server of the operator or of the sender's choice, with the Request-URI that takes it.
 COSTLY_RELAYS = {
     "gateway set": ('await request.relay_to("carriers"{})', aor(ABROAD)),
+    "emergency number": ('await request.relay_to("carriers"{})', aor("112")),
+    "emergency service": ('await request.relay_to("carriers"{})', "urn:service:sos"),
     "routes": ("await request.relay_to(request.routes(){})", aor(ABROAD)),
     "one gateway": ('await request.relay_to(request.select_gateways("carriers")[0]{})', aor(ABROAD)),
     "number at a host": (f'request.relay("sip:" + request.uri.user + "@{UNLISTED}"{{}})', aor(ABROAD)),
@@ -101,13 +103,6 @@ def test_outside_caller_gets_the_phones_response_instead_of_a_late_challenge(tmp
     assert "authenticate=False" in kit.log[0]
     assert kit.log[1].startswith("<RelayResult 403>")
     assert kit.answer(send_as_alice(kit, aor(BOB))[-1], 486)[-1].destination == CARRIER
-
-
-@pytest.mark.parametrize("uri", [aor("112"), "urn:service:sos"])
-@pytest.mark.parametrize("caller", [aor(ALICE), OUTSIDER])
-def test_emergency_call_is_not_challenged(tmp_path, uri, caller):
-    kit = make_kit(tmp_path, 'await request.relay_to("carriers")')
-    assert kit.request("INVITE", uri, caller=caller, source=STRANGER)[-1].destination == CARRIER
 
 
 def test_second_run_changes_the_request_once_and_knows_the_user(tmp_path):

@@ -470,7 +470,7 @@ class Request(RequestEditor):
             response_timeout: Seconds to wait for each gateway's first response.
             resource: Count the call against this load_balancer resource only.
             authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
-                address, or makes an emergency call. False relays for any sender, as a public voicemail number must.
+                address. False relays for any sender, as a public voicemail number must.
 
         Returns:
             The result. Its `gateway` is None if all attempts failed. Unless the handler does

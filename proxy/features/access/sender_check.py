@@ -51,7 +51,7 @@ def may_relay(request: ProxyRequest, targets: list[Target] | None) -> bool:
         return True
     if request.forwarded_by is not None or request.is_transfer_invite or features.get(DefaultChecks) is None:
         return True
-    if is_trusted_sender(forwarding) or _is_emergency_call(request):
+    if is_trusted_sender(forwarding):
         return True
     if targets is not None and not _poses_as_user(request) and _are_open_to_anyone(forwarding, targets):
         return True
@@ -74,14 +74,6 @@ def _poses_as_user(request: ProxyRequest) -> bool:
     if not needs_authentication(request):
         return False
     return request.method != "NOTIFY" or list_event_packages(request.message) != {b"message-summary"}
-
-
-def _is_emergency_call(request: ProxyRequest) -> bool:
-    """Return True for an emergency call to this server. An emergency number at another host would open a relay."""
-    if not request._is_emergency():
-        return False
-    uri = parse_uri(request.forwarding.addressed_uri)
-    return not uri.is_sip or request.worker.server_identity.is_ours(uri)
 
 
 def _are_open_to_anyone(forwarding: ForwardingState, targets: list[Target]) -> bool:

@@ -2,7 +2,7 @@ cimport cython
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.withheld cimport is_withheld
+from proxy.core.withheld cimport is_withheld, is_withheld_address
 from proxy.features.access.sender_check cimport is_trusted_sender
 from proxy.features.caller_id.claims cimport remove_unverified_claims
 from proxy.features.caller_id.screening cimport find_verified_uri, is_acceptable_name
@@ -11,7 +11,8 @@ from proxy.sip.message cimport Message
 
 cdef int FROM, P_ASSERTED_IDENTITY
 
-@cython.locals(forwarding=ForwardingState, is_user=bint, is_asserted=bint, has_auth=bint, has_claimed=bint)
+@cython.locals(forwarding=ForwardingState, is_user=bint, is_asserted=bint, has_auth=bint, has_claimed=bint,
+               is_emergency=bint)
 cpdef protect_caller_id(ProxyRequest request, list targets, bint is_for_gateways)
 @cython.locals(changes=HeaderChanges, is_received=bint)
 cdef bint _has_asserted_identity(ForwardingState forwarding) except -1

@@ -14,7 +14,7 @@ from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.core.privacy import PRIVATE_HEADERS, is_anonymous_uri, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.targets import target_for_request_uri
-from proxy.core.withheld import is_withheld
+from proxy.core.withheld import is_withheld, is_withheld_address
 from proxy.dialog.feature_state.topology_hiding import FLAG_KEEP_CONTACT_USER, TopologyHidingState
 from proxy.features.access.sender_check import DefaultChecks, is_trusted_sender
 from proxy.features.auth.authentication import Authentication
@@ -49,13 +49,16 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_fo
     is_asserted = not is_user and (request.is_transfer_invite or is_trusted_sender(forwarding))
     has_auth = is_user or request.worker.features.get(Authentication) is not None
     has_claimed = not is_asserted and remove_unverified_claims(forwarding, has_auth)
-    if is_user and not _has_asserted_identity(forwarding):
+    is_emergency = request._is_emergency()
+    if is_user and is_emergency:
+        _identify_emergency_caller(request)
+    elif is_user and not _has_asserted_identity(forwarding):
         _remove_other_number_from_name(request)
         if has_claimed or is_withheld(forwarding.message, forwarding.pending_header_changes):
             _assert_identity(forwarding, find_verified_uri(request))
     elif has_auth and request.forwarded_by is not None and (is_for_gateways or not _are_phones(targets)):
         _screen_forwarded_call(request)
-    if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
+    if not is_emergency and is_withheld(forwarding.message, forwarding.pending_header_changes):
         untrusted = [] if is_for_gateways else _list_untrusted(forwarding, targets)
         if untrusted or (has_auth and (is_user or is_asserted)):
             _withhold(forwarding, is_asserted, len(untrusted) > 0)
@@ -76,6 +79,18 @@ def _has_asserted_identity(forwarding: ForwardingState) -> bool:
 
 def _assert_identity(forwarding: ForwardingState, uri: bytes) -> None:
     forwarding.header_changes().add(b"P-Asserted-Identity", b"<" + uri + b">")
+
+
+def _identify_emergency_caller(request: ProxyRequest) -> None:
+    """Present a user's number even if it is withheld, so that the emergency centre can call back."""
+    forwarding, changes = request.forwarding, request.forwarding.header_changes()
+    new_from = changes.new_header_value(FROM)
+    has_identity = _has_asserted_identity(forwarding)
+    if not has_identity and (not new_from or is_withheld_address(parse_name_addr(new_from))):
+        apply_screening(request, b"", (), None)
+    elif not has_identity:  # the policy has chosen the number
+        _assert_identity(forwarding, parse_name_addr(new_from).uri)
+    changes.remove(b"Privacy")
 
 
 def _remove_other_number_from_name(request: ProxyRequest) -> None:
