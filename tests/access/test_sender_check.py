@@ -18,6 +18,7 @@ from tests.access.careless_policy import (
     make_kit,
     send_as_alice,
 )
+from tests.support.features.takeover_node import Node
 
 # Each way to reach a server of the operator or of the sender's choice, with the Request-URI that takes it.
 COSTLY_RELAYS = {
@@ -145,6 +146,14 @@ def test_unlisted_voicemail_server_sends_mwi_in_the_users_name(tmp_path):
 def test_user_dials_no_number_at_a_gateways_address(tmp_path, body, source, is_relayed):
     sent = send_as_alice(make_kit(tmp_path, body), f"sip:{ABROAD}@{CARRIER}", source=source)
     assert sent[-1].line.startswith("INVITE" if is_relayed else "403")
+
+
+def test_user_is_still_known_after_a_crash(tmp_path):
+    node = Node(tmp_path, has_default_checks=True)
+    node.answer(node.dial("bob"), 180)
+    node.advance(2)
+    node.crash()
+    assert [each.message.method for each in list_requests(node.advance(19))[:2]] == ["CANCEL", "INVITE"]
 
 
 def test_trunk_is_known_by_its_address(tmp_path):

@@ -189,11 +189,11 @@ def fail_over_while_a_forward_rings(provider):
     assert (cdr["code"], cdr["billed_to"], cdr["forwards"][0]["target"]) == (200, f"{BOB}@example.com", CAROL)
 
 
-def ban_a_password_guesser(provider):
-    with Phone(OFFLINE, SERVER, CARRIERS["west"]) as guesser:
-        for attempt in range(20):
+def throttle_a_password_guesser(provider):
+    with Phone(OFFLINE, SERVER, PHONES_IP) as guesser:
+        for attempt in range(25):
             guesser.send_request_with_digest_auth("REGISTER", "", Credentials(OFFLINE, f"guess-{attempt}"))
-    wait_for(lambda: CARRIERS["west"] in str(provider.pair.active.ctl("pike_list")))
+    wait_for(lambda: "reason=throttled" in provider.pair.active.log)
 
 
 def test_every_feature_works_with_softphones(tmp_path):
@@ -206,5 +206,5 @@ def test_every_feature_works_with_softphones(tmp_path):
         report_waiting_messages(provider)
         serve_without_the_database(provider)
         fail_over_while_a_forward_rings(provider)
-        ban_a_password_guesser(provider)
+        throttle_a_password_guesser(provider)
         assert not any("policy failed" in node.log for node in pair.nodes)

@@ -81,9 +81,10 @@ def test_softphone_authenticates_when_sha_256_is_configured_too(tmp_path: Path) 
         alice.wait_registered()
 
 
-def test_softphone_with_wrong_password_gets_401(baresip: Callable[..., Baresip]) -> None:
+def test_softphone_with_wrong_password_shows_the_reason(baresip: Callable[..., Baresip]) -> None:
+    """baresip repeats a rejected REGISTER at once, until it is throttled."""
     mallory = baresip("alice", password="guess")
-    assert wait_until(lambda: "401 Unauthorized" in mallory.output, 20)
+    assert wait_until(lambda: "503 Too Many Wrong Passwords" in mallory.output, 20)
 
 
 def test_all_workers_together_check_only_ten_wrong_passwords(guesser: GuesserFactory) -> None:

@@ -44,14 +44,13 @@ async def call(request):
     if number == "limited" and not request.join_profile("calls", limit=0):
         request.reply(486)
     elif number.endswith("-phone"):
-        request.relay(request.lookup(), timeout=1)
+        request.relay(request.lookup(), timeout=1, authenticate=False)
     else:
-        await request.relay_to(number if number in ("typo", "closed", "mute", "off") else "carrier")
+        await request.relay_to(number if number in ("typo", "closed", "mute", "off") else "carrier", authenticate=False)
 """
 FEATURES = """
 [auth]
 enabled = true
-algorithms = ["MD5"]
 [storage]
 urls = ["sqlite:///users.db"]
 [registrar]

@@ -72,7 +72,8 @@ class PasswordThrottle:
             "login refused", source=request.source.host, user=user.name, realm=user.realm, reason="throttled"
         )
         request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, TOO_MANY_WRONG_PASSWORDS
-        request.reject(503, b"Retry-After: %d\r\n" % wait_s)  # a 401 would tell a phone that its password is wrong
+        # A 401 would tell a phone that its password is wrong, and many then stop trying.
+        request.send_response(503, b"Too Many Wrong Passwords", b"Retry-After: %d\r\n" % wait_s, b"")
         return True
 
     def count_wrong_password(self, request: ServerRequest, user: User) -> None:

@@ -8,6 +8,7 @@ from proxy.api.public.accounts import SettingsReader
 from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
+from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
@@ -48,7 +49,8 @@ VIRTUAL_IP = b"192.0.2.100"
 class Node(PolicyKit):
     """A simulated proxy whose worker can be replaced, and whose virtual IP can move."""
 
-    def __init__(self, directory: Path, policy: str = POLICY) -> None:
+    def __init__(self, directory: Path, policy: str = POLICY, has_default_checks: bool = False) -> None:
+        self._has_default_checks = has_default_checks
         (directory / "routing.py").write_text(policy)
         voicemail = {"members": {"box": {"uri": f"sip:{VOICEMAIL}"}}}
         super().__init__(
@@ -69,6 +71,8 @@ class Node(PolicyKit):
     def _replace_worker(self, pid: int) -> None:
         old = self.world.worker.features
         self.world.start_worker()
+        if not self._has_default_checks:  # so that a call needs no credentials unless it has X-Auth
+            self.world.worker.features[DefaultChecks] = None
         for kind in (Gateways, Authentication):
             self.world.worker.features[kind] = old[kind]
         for kind in (UserDirectory, SettingsReader):

@@ -83,7 +83,7 @@ def test_contact_of_reinvite_has_our_name_even_if_phone_has_moved(kit: PolicyKit
 
 
 def test_our_name_is_also_used_in_via_over_tcp(tmp_path: Path) -> None:
-    (tmp_path / "sipherd.toml").write_text('[listen]\ntcp = ["192.0.2.100:5060"]\n')
+    (tmp_path / "sipherd.toml").write_text('node.protected_mode = false\n[listen]\ntcp = ["192.0.2.100:5060"]\n')
     sets = {"a": {"members": {"north": {"uri": "sip:192.0.2.50;transport=tcp", "our_name": NAME}}}}
     options = {"settings": tmp_path / "sipherd.toml", "gateways": sets}
     kit = with_policy(tmp_path, "await request.relay_to('a')", **options)

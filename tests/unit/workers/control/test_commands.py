@@ -314,9 +314,10 @@ def test_after_a_reload_commands_know_the_new_domains(context):
     endpoint.commands.call("ul_add", LEFT)
     assert command_error(endpoint.commands, "ul_show_contact", params) == (404, "AOR not found")
     context.config = with_setting(context.config, "node", "domains", ("example.com", "new.example"))
+    context.config = with_setting(context.config, "auth", "use_domain", False)
     context.reload_prepare_callback(context)()
     result = endpoint.commands.call("ul_show_contact", params)
-    assert result["AOR"] == "alice@example.com", "without authentication, all domains are equivalent"
+    assert result["AOR"] == "alice@example.com", "without use_domain, all domains are equivalent"
 
 
 def test_command_wakes_change_ring_readers(context):
