@@ -101,6 +101,7 @@ def test_every_settings_example_is_valid(page, text, tmp_path):
         (tmp_path / key).touch()
     for secret in re.findall(r'"file:([\w.]+)"', text):
         (tmp_path / secret).write_text("1" if secret == "node.id" else secret * 2)
+    (tmp_path / "webhook.secret").write_text("whsec_" + "x" * 32)
     text = text.replace("the public key of node 2", "x" * 40).replace('"eth0:', '"lo:')
     text = text.replace("file:/etc/sipherd/database", "mysql://sipherd:x@192.0.2.1/opensips")
     Config.model_validate(tomllib.loads(text), context={"folder": tmp_path})

@@ -69,7 +69,7 @@ def test_installed_package_works_with_empty_configuration(installed):
 def test_missing_default_policy_gives_clear_error(installed):
     (installed / "s.toml").write_text("")
     script = installed / "lib/workers/conf/routing.py"
-    moved = script.rename(installed / "routing.py")
+    moved = script.rename(installed / "moved.py")
     result = run(installed, "-m", "workers", "check", "-c", "s.toml")
     moved.rename(script)
     assert result.returncode == 1

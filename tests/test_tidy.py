@@ -41,6 +41,7 @@ ALLOWED_SLEEPS = {
     "workers/storage/database.py::Database.run_in_transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"
     ),
+    "workers/storage/user_watch.py::UserWatch._scan_forever": "in a thread of its own, between two scans",
     "workers/tables/runtime_dir.py::lock_runtime_dir": (
         "before the first fork, up to two seconds: the processes of a killed supervisor end first"
     ),

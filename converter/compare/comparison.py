@@ -263,11 +263,11 @@ def _run_on_sipherd(
     (directory / "sipherd.toml").write_text(format_toml(settings))
     (directory / "routing.py").write_text(files["routing.py"])
     command, config = [sys.executable, "-m", "workers"], ["-c", str(directory / "sipherd.toml")]
-    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in _TEST_USERS)):
-        whole = [*command, "db", *words.split(), *config]
+    for words in ("db create", *(f"user add --force {user}@{plan.domain}" for user in _TEST_USERS)):
+        whole = [*command, *words.split(), *config]
         ran = subprocess.run(whole, input=TEST_USER_PASSWORD, capture_output=True, text=True, check=False)
         if ran.returncode:
-            raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
+            raise SipherdError(f"sipherd {words} failed: {ran.stderr.strip()}")
     return _run_scenarios_on_server([*command, "run", *config], directory / "sipherd.log", plan)
 
 

@@ -111,7 +111,7 @@ class ProvisioningEndToEndTest:
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
         self.api.request_and_assert_status(201, "PUT", path, {"user": "bob@example.com"})
         self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
-        self.api.request_and_assert_status(200, "PUT", path, {"user": _ALICE_AOR})
+        self.api.request_and_assert_status(200, "PUT", path, {"user": _ALICE_AOR, "move": True})
         self._expect_on_all_nodes("alice got alice", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
 
     def _check_route_provisioning(self) -> None:

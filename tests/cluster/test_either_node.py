@@ -34,13 +34,13 @@ import sipherd
 @sipherd.on_request("REGISTER")
 async def register(request):
     if request.from_uri.user != "carol" or await request.authorize():
-        request.save()
+        request.save(authenticate=False)
 
 @sipherd.on_request("INVITE")
 async def call(request):
     request.create_dialog()
     request.join_profile("caller", "all")
-    request.relay(await request.lookup_number())
+    request.relay(await request.lookup_number(), authenticate=False)
 
 @sipherd.on_request("MESSAGE")
 async def message(request):

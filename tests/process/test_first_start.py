@@ -165,5 +165,5 @@ def test_unreachable_database_does_not_delay_startup(make_server):
     unreachable = DATABASE.replace("sqlite:///users.db", "mysql://x:y@127.0.0.1:1/x")
     server = make_server(SETTINGS + unreachable.replace("MODE", MODES[0]), "sip", POLICY)
     server.launch()
-    assert first_status_line(server) == b"SIP/2.0 200 False -1"
+    assert first_status_line(server) == b"SIP/2.0 503 Service Unavailable", "the tables are unread"
     assert "serving before the database is fully loaded" not in server.log

@@ -175,6 +175,17 @@ def test_incompatible_version_is_rejected_with_reason(running, programs):
     assert refused == {"sipherd:upgrades_refused": len(BROKEN_VERSIONS)}
 
 
+def test_upgrade_rejects_what_check_rejects(running):
+    before = running.children()
+    policy = "import sipherd\n@sipherd.on_request()\nasync def handle(request):\n    nothing()\n"
+    (running.directory / "own.py").write_text(policy)
+    running.config_path.write_text(running.config_path.read_text() + '\n[routing]\nscript = "own.py"\n')
+    with pytest.raises(SipherdError, match="has refused the upgrade"):
+        upgrade_server(running.runtime_dir)
+    assert "own.py:4: nothing is not defined" in running.log
+    assert running.children() == before
+
+
 def edits_for_extra_role(target: str) -> dict[str, tuple[str, str]]:
     """Return the edits for a version with an extra process role and more counters."""
     point = '"workers.timekeeper.process", shutdown_grace_s=grace_s),\n'

@@ -66,8 +66,8 @@ class UserWatch:
                         started_at = time.monotonic()
                         with connection.begin():
                             changes = scanner.scan(connection, started_at)
-                        if any(changes):
-                            self._results.put(changes)
+                            if any(changes):  # before the commit, which fails if the comparison has taken long
+                                self._results.put(changes)
                         # The shorter of two scans counts, because one may have found an import.
                         duration_s = time.monotonic() - started_at
                         time.sleep(max(_MIN_SCAN_INTERVAL_S, _INTERVAL_TO_DURATION_RATIO * min(previous_s, duration_s)))

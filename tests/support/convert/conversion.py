@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from converter.conversion import ConversionResult, convert_script
-from workers.settings.file import load_config
+from workers.settings.file import load_server_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.script_lint import lint_script
 
@@ -24,7 +24,7 @@ def convert_text(directory: Path, text: str | bytes, name: str = "opensips.cfg",
 
 def lint_errors(directory: Path) -> list[str]:
     """Return the lint errors that `sipherd check` would report."""
-    settings = load_config(directory / "sipherd.toml")
+    settings = load_server_config(directory / "sipherd.toml")
     script = settings.routing.script
     code = compile_script(script)
     return lint_script(code, run_script(code, script), script, settings)
