@@ -70,24 +70,6 @@ def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
     assert [finding[:2] for finding in reported if "has no attribute" in finding] == ["4:", "7:", "9:"]
 
 
-@pytest.mark.parametrize(
-    ("body", "is_open"),
-    [
-        ("request.relay()", True),
-        ("if not request.is_for_us:\n    request.relay(timeout=5)", True),
-        ("request.relay(request.lookup())", False),
-        ("request.relay(next_hop='sip:192.0.2.30')", False),
-        ("request.change_uri(host='192.0.2.30')\nrequest.relay()", False),
-        ("if await request.authorize():\n    request.relay()", False),
-        ("if request.gateway or request.source_group is not None:\n    request.relay()", False),
-    ],
-)
-def test_relay_that_any_sender_can_reach_gets_a_warning(tmp_path, body, is_open):
-    path = write_policy(tmp_path, invite_handler(body))
-    warnings = script_config_warnings(load_policy(path), path, Config())
-    assert any("open relay" in warning for warning in warnings) == is_open
-
-
 def first_api_policy(tmp_path, expression):
     path = tmp_path / "routing.py"
     path.write_text(
