@@ -40,7 +40,7 @@ class Provider(UdpNetwork):
 
     def billed(self) -> dict[str, str]:
         """Return the billed account of each ended, answered carrier call, by number."""
-        cdrs = read_cdr_file(self.machine.directory / "calls.jsonl")
+        cdrs = read_cdr_file(self.machine.directory / "var/lib/sipherd/cdr.jsonl")
         return {cdr["number"]: cdr["billed_to"] for cdr in cdrs if SOUTH in cdr["destination"]}
 
 
@@ -49,9 +49,8 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     machine = Machine(tmp_path / "server", "127.0.1.10", find_free_port(4))
     site = Provider(machine)
     machine.run_sections("Install", "Configure")
-    cdrs = f'{machine.directory}/calls.jsonl"\ndelete_delay = 0'
     for name, old, new in (
-        ("sipherd.toml", f'{machine.directory}/var/lib/sipherd/cdr.jsonl"', cdrs),
+        ("sipherd.toml", "[dialog]", "[dialog]\ndelete_delay = 0"),
         ("sipherd.toml", "calls = 30", "enabled = false"),  # the test does not simulate "north"
         ("routing.py", "request.park(dialled)", "request.park(dialled, timeout=1)"),
     ):

@@ -85,6 +85,7 @@ class Node(ExitStack):
         settings = re.sub(r"(?m)^tcp =.*\n(?=tls =)", "", settings)  # they cannot share the one port
         settings = re.sub(r"(?m)^(udp|tcp|tls|wss?) =.*", r'\1 = ["127.0.0.1:PORT"]', settings)
         settings = re.sub(r"(?m)^script =.*", 'script = "routing.py"', settings)
+        settings = re.sub(r"(?m)^secret =.*", 'secret = "of the nodes that explain calls"', settings)
         settings += "\n[storage]\n" * ("\n[storage]" not in settings) + "\n[workers]\nudp = 1\n"
         settings = settings.replace("\n[storage]", '\n[storage]\nurls = ["sqlite:///users.db"]')
         return settings.replace("[node]", '[node]\nruntime_dir = "var"')

@@ -66,7 +66,7 @@ def cdrs(node):
     """The server's own CDRs of six calls."""
     for number in ("+4915100", "+4915299", "+498912345", "112", BOB, "+12125550100"):
         node.place_call(call_to(node, number))
-    path = node.server.directory / "cdr.jsonl"
+    path = node.server.directory / "var/cdr.jsonl"
     wait_for(lambda: path.exists() and path.read_text().count("\n") == 6)
     return path.read_text()
 

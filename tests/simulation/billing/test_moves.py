@@ -13,7 +13,7 @@ from tests.simulation.billing import node
 from tests.simulation.billing.moves import GAP_S, MOVES
 from tests.simulation.billing.node import ALICE, BOB
 from tests.simulation.billing.simulation import FEATURES, LANDLINE, Scenario, Simulation
-from tests.simulation.billing.sites import TRANSPORTS
+from tests.simulation.billing.sites import TRANSPORTS, Site
 
 on_each_transport = pytest.mark.parametrize("transport", TRANSPORTS)
 with_and_without_hiding = pytest.mark.parametrize("hiding", ["", "b2bua"])
@@ -196,8 +196,16 @@ def test_another_user_cannot_take_a_ringing_leg(tmp_path):
     assert forge(run, run.bob.legs[0], "UPDATE") == 403
 
 
-@pytest.mark.parametrize(("mode", "statuses"), [("refuse", [403, 403]), ("relay", [200, 200])])
-def test_setting_decides_on_unknown_senders_for_a_phone_and_a_gateway(tmp_path, mode, statuses):
+@pytest.mark.parametrize(
+    ("mode", "subnet", "statuses"),
+    [("refuse", "198.51.100.", [403, 403]), ("relay", "198.51.100.", [200, 200]), ("refuse", "192.0.2.", [403, 200])],
+    ids=["refuse", "relay", "sender in the gateway's subnet"],
+)
+def test_setting_decides_on_unknown_senders_for_a_phone_and_a_gateway(tmp_path, monkeypatch, mode, subnet, statuses):
+    host, north = Site.host, node.TRUNK_HOSTS["north"]
+    monkeypatch.setattr(
+        Site, "host", lambda site, number: f"{subnet}{north}" if number == north else host(site, number)
+    )
     run = start(tmp_path)
     run.node.worker.features[LegGuard].mode = mode
     run.bob.dial(LANDLINE, DOMAIN)
