@@ -202,10 +202,10 @@ def test_commands_are_served_while_api_requests_wait_for_the_database(shared):
 def test_lists_are_paged_without_gaps(start):
     api, _ = start()
     ids = [f"{name}@{domain}.example" for name in ("+100", "+101", "zoë") for domain in "abc"]
-    batch = {"put": [{"id": user_id, "password": "x"} for user_id in ids]}
+    batch = {"put": [{"id": user_id, "password": "x", "force": True} for user_id in ids]}
     assert api.request_and_assert_status(200, "PATCH", "users", batch) == {"created": 9, "updated": 0, "deleted": 0}
     api.request_and_assert_status(
-        200, "PATCH", "aliases", {"put": [{"id": user_id, "user": user_id} for user_id in ids]}
+        200, "PATCH", "aliases", {"put": [{"id": user_id, "user": user_id, "force": True} for user_id in ids]}
     )
     names = [f"gw{number}" for number in range(9)]
     api.request_and_assert_status(200, "PATCH", "gateways", {"put": [{"id": name, **GATEWAY} for name in names]})

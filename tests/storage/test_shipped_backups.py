@@ -23,7 +23,7 @@ import sipherd
 
 @sipherd.on_request("INVITE")
 async def call(request):
-    await request.relay(request.lookup())
+    await request.relay(request.lookup(), authenticate=False)
 """
 
 
@@ -52,6 +52,7 @@ def install(source, node, request):
     node.config_path.write_text(text)
     node.runtime_dir.mkdir()
     generate_key_pair(directory / "cluster.key")
+    (directory / "node.secret").write_text("9f3c" * 16)
     if "tls.crt" in text:
         certificate(directory, "sbc1.example.com", stem="tls")
     if load_config(node.config_path).needs_storage_process:
