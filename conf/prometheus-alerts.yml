@@ -133,7 +133,7 @@ groups:
         expr: increase(sipherd_tables_full_total[10m]) > 0 or increase(sipherd_nonces_evicted_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "A policy table or the nonce table evicts live records on {{ $labels.instance }}."
+          summary: "A policy table or the nonce table is full, and loses records or writes on {{ $labels.instance }}."
       - alert: SipherdMemoryAlmostExhausted
         expr: sipherd_process_memory_bytes / sipherd_process_memory_capacity_bytes > 0.8
         for: 5m

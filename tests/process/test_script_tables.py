@@ -18,6 +18,7 @@ TABLES = """insecure = true
 [tables.calls]
 seconds = 600
 [tables.notes]
+seconds = 3600
 [flood]
 enabled = true
 [routing]
@@ -52,8 +53,8 @@ def test_table_commands_replicate_to_all_nodes(nodes):
     wait_for(lambda: table_value(other, "notes", "alice") is None)
     assert other.ctl("table_list") == {
         "Tables": [
-            {"name": "calls", "records": 0, "capacity": 10_000},
-            {"name": "notes", "records": 0, "capacity": 10_000},
+            {"name": "calls", "records": 0, "capacity": 2_000},
+            {"name": "notes", "records": 0, "capacity": 2_000},
         ]
     }
 

@@ -423,7 +423,9 @@ async def on_request(request):
 @by_default_on("sqlite")
 def test_pbx_account_gets_the_dialled_alias(start, tmp_path):
     policy = 'import sipherd\n@sipherd.on_request("MESSAGE")\nasync def route(request):\n'
-    (tmp_path / "policy.py").write_text(policy + "    request.relay(await request.lookup_number())\n")
+    (tmp_path / "policy.py").write_text(
+        policy + "    request.relay(await request.lookup_number(), authenticate=False)\n"
+    )
     api, node = start(f'[routing]\nscript = "{tmp_path}/policy.py"\n[auth]\nenabled = true\n')
     api.request_and_assert_status(201, "PUT", ALICE, {"password": SECRET})
     api.request_and_assert_status(201, "PUT", "aliases/4711@example.com", {"user": "alice@example.com"})
