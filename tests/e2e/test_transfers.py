@@ -177,7 +177,7 @@ async def on_request(request):
 def has_audio_after_stray_rtp(stray: RtpEndpoint, one: RtpEndpoint, other: RtpEndpoint) -> bool:
     """Return True if `one` still gets RTP from `other` after a stray packet from `stray`."""
     assert wait_until(lambda: has_two_way_audio(one, other), 20)
-    assert wait_until(lambda: other.receives_from(stray), 20)
+    other.receives_from(stray)  # sends the stray packet, which the relay drops once it has learned the source
     while one.next_type() >= 0:
         pass  # discard earlier packets
     return one.receives_from(other)

@@ -34,6 +34,7 @@ class Rules:
 
     def __init__(self, kit: PolicyKit) -> None:
         self.members = kit.world.worker.features[Gateways].get_gateway_set("carriers").members
+        self.gateways = {member.name: member for member in self.members}
 
     def find_caller_group(self, user: str, host: str) -> int:
         return 0
