@@ -101,6 +101,7 @@ async def on_request(request):
 SETTINGS = """
 [auth]
 enabled = true
+algorithms = ["SHA-256", "MD5"]
 [routing]
 script = "policy.py"
 [gateways.carriers]
