@@ -129,7 +129,8 @@ def test_policy_http_requests_return_results_and_failures(make_server, web):
 
 
 def test_http_request_fails_if_lookups_are_disabled(make_server):
-    server = make_server(SETTINGS, "sip", POLICY).start()
+    policy = re.sub(r"request\.(http_\w+)", r'getattr(request, "\1")', POLICY)  # a start rejects what the lint can see
+    server = make_server(SETTINGS, "sip", policy).start()
     with server.client() as client:
         assert send_request(client, "nowhere", "1") == "0 [lookups] enabled is false"
 
