@@ -268,6 +268,8 @@ mode = "single-instance-sql-write-through"
 [auth]
 enabled = true
 algorithms = ["MD5"]
+[dialog]
+enabled = false  # like the peer, which has no [auth]
 """
 
 

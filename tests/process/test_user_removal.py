@@ -152,7 +152,7 @@ def test_new_password_ends_only_the_registrations_of_the_old_one(pair, tmp_path,
     for old, interface in pairwise(("secret", "command", "CSV", "SQL")):
         thieves = {register(one, old), register(other, old)}
         write_password(interface, one, urls[0], old)
-        time.sleep(2.5)  # two scans
+        time.sleep(3.5)  # three scans; after that, a wrong password makes a node read the user again
         assert all(thieves <= list_ports(node) for node in nodes), "the same password drops nobody"
         write_password(interface, one, urls[0], interface)
         if interface != "SQL":

@@ -36,6 +36,7 @@ from workers.storage.user_scanner import Revocation, UserChanges, UserTableScann
 _MIN_SCAN_INTERVAL_S: Final = 1.0
 _INTERVAL_TO_DURATION_RATIO: Final = 20  # limits the load on this process and on the database
 _RECORDS_PER_STEP: Final = 500
+_WORKER_CLOCK_LAG_MS: Final = 5  # a worker reads its clock shortly before it takes a result from its inbox
 
 
 class UserWatch:
@@ -128,7 +129,7 @@ class UserWatch:
             if row["domain"].lower().removesuffix(".") == revocation.user[1]:
                 if is_password_revoked(compute_fingerprint(row, auth), revocation.fingerprint):
                     break
-                since_ms = read_at_ms
+                since_ms = read_at_ms - _WORKER_CLOCK_LAG_MS
         return since_ms
 
     def _is_revoked(self, since_ms: int | None, binding: Binding) -> bool:
