@@ -13,7 +13,8 @@ from proxy.sip.uri cimport Uri, parse_uri
 cdef int FROM, P_ASSERTED_IDENTITY, REFERRED_BY
 cdef Py_ssize_t _MAX_DISPLAY_NAME_BYTES
 
-@cython.locals(forwarding=ForwardingState, message=Message, is_private=bint, uri=bytes, is_own_name=bint, changes=HeaderChanges)
+@cython.locals(forwarding=ForwardingState, message=Message, is_private=bint, uri=bytes, is_own_name=bint,
+               changes=HeaderChanges)
 cpdef bint apply_screening(ProxyRequest request, bytes number, tuple allowed, bytes name) except -1
 @cython.locals(uri=bytes, message=Message)
 cdef bint _is_asserted_already(ProxyRequest request) except -1
