@@ -127,6 +127,7 @@ def test_clusterer_control_commands(two):
     assert [capability["name"] for capability in capabilities(one)] == [
         "usrloc-contact-repl",
         "destination-status-repl",
+        "push-call-repl",
         "ratelimit-pipe-repl",
     ]
     assert one.ctl("clusterer_shtag_set_active", "vip/1") == "OK"

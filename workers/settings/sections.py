@@ -139,7 +139,8 @@ class Config(SettingsSection):
         """
         tag = self.dialog.sharing_tag or self.location.sharing_tag
         tags = self.cluster.sharing_tag_names
-        if not tag and len(tags) == 1 and "sharing_tag" not in self.dialog.model_fields_set:
+        is_open = not tag and "sharing_tag" not in self.dialog.model_fields_set
+        if is_open and len(tags) == 1 and not self.cluster.homes:  # with homes, a tag's backup serves calls too
             tag = tags[0]
         if tag in tags and not self.cluster.anycast:
             for name, section in (("dialog", self.dialog), ("location", self.location)):

@@ -193,8 +193,9 @@ class DialogSettings(SettingsSection):
 
     sharing_tag: StrictStr = ""
     """One of `[cluster] tags`. The node on which it is active sends pings, enforces timeouts and
-    writes CDRs. If omitted, `[location] sharing_tag`, or else the cluster's only tag. With `""` in both sections, each
-    call stays with its own node unless the policy gives it a tag; see docs/cluster.md#sharing-tags.
+    writes CDRs. If omitted, `[location] sharing_tag`, or else the only tag of a cluster without `homes`.
+    With `""` in both sections, each call stays with its own node unless the policy gives it a tag; see
+    docs/cluster.md#sharing-tags.
     """
 
     credentials: Annotated[

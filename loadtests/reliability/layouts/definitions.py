@@ -85,7 +85,7 @@ class Layout:
         service, page = read_page_settings("provider.md"), read_page_settings(self.page)
         del service["tls"], service["listen"]
         own = {
-            "node": {"id": node, "secret": service["node"]["secret"], "runtime_dir": str(directory / "var")},
+            "node": {"id": node, "secret": "of all nodes of a layout", "runtime_dir": str(directory / "var")},
             "listen": {"udp": [f"{self.sip_ip_of(node)}:5060"]},
             "dialog": {"profiles": service["dialog"]["profiles"], "cdr_file": str(directory / setup.CDR_FILE)},
             "storage": {"urls": [database_url]},

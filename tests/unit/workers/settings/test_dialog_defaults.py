@@ -55,6 +55,13 @@ def test_only_sharing_tag_applies_to_calls_and_registrations(tmp_path, text, tag
     assert (config.dialog.sharing_tag, config.location.sharing_tag) == (tag, tag)
 
 
+def test_only_sharing_tag_must_be_chosen_if_nodes_have_their_own_addresses(tmp_path):
+    homes = 'homes = { "192.0.2.1:5060" = [1], "192.0.2.2:5060" = [2] }\n'
+    config = load_config_text(tmp_path, PAIR + ONE_TAG + homes + GATEWAYS)
+    assert (config.dialog.sharing_tag, config.location.sharing_tag) == ("", "")
+    assert any("sharing_tag" in message for _, message in find_certain_mistakes(config))
+
+
 @pytest.mark.parametrize(
     ("text", "is_mistake"),
     [
