@@ -48,6 +48,7 @@ class Machine(SystemdRoot):
         return changes
 
     def edit(self, old, new):
+        assert old in self.path.read_text()
         self.path.write_text(self.path.read_text().replace(old, new))
 
     def read(self, name):
@@ -90,7 +91,7 @@ def test_tutorials_files_become_a_complete_machine_once(machine):
 @pytest.mark.parametrize("name", ["rtp-ports.conf", "rtpengine-restart.conf"])
 @pytest.mark.parametrize("relay", ["127.0.0.1:2223", "1 == udp:localhost:2223=2"])
 def test_missing_drop_in_is_reported_until_the_relay_is_set_up(prepared, name, relay):
-    prepared.edit("[flood]", f'[media]\nrtpengine = ["{relay}"]\n[flood]')
+    prepared.edit("[auth]", f'[media]\nrtpengine = ["{relay}"]\n[auth]')
     prepared.set_up("relay")
     (prepared.root / "etc/systemd/system/rtpengine-daemon.service.d" / name).unlink()
     (warning,) = prepared.list_service_warnings()
@@ -129,7 +130,7 @@ def test_drop_in_that_the_operator_has_emptied_causes_no_restart(prepared):
 
 
 def test_relay_on_another_machine_is_neither_reported_nor_set_up(prepared):
-    prepared.edit("[flood]", '[media]\nrtpengine = ["198.51.100.77:2223"]\n[flood]')
+    prepared.edit("[auth]", '[media]\nrtpengine = ["198.51.100.77:2223"]\n[auth]')
     prepared.set_up()
     assert (prepared.read(RELAY_FILE), prepared.list_service_warnings()) == (DEBIAN_RELAY, [])
     with pytest.raises(SipherdError, match="no relay on this machine"):
@@ -163,7 +164,7 @@ def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, l
 @pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
 def test_keys_in_use_are_never_replaced(machine, existing):
     machine.write(f"etc/sipherd/{existing}", "the operator's")
-    machine.edit("[flood]", "[cluster]\n[flood]")
+    machine.edit("[auth]", "[cluster]\n[auth]")
     assert machine.set_up("keys") == []
 
 
