@@ -32,6 +32,9 @@ SWITCH_CODES = {"26": "do_not_disturb", "77": "reject_anonymous"}
 # A mistake in those must fail `sipherd check`, and not the calls.
 if COUNTRY not in phonenumbers.SUPPORTED_REGIONS:
     raise ValueError(f"COUNTRY must be a code of ISO 3166, such as DE or GB, not {COUNTRY}")
+for prefix in (*([OURS] if isinstance(OURS, str) else OURS), *MOBILE, *PREMIUM):
+    if not re.fullmatch(r"\+[1-9][0-9]*", prefix):
+        raise ValueError(f"OURS, MOBILE and PREMIUM need the country code, as in +4915, which {prefix} lacks")
 ZONE = ZoneInfo(TIME_ZONE)
 
 
@@ -120,6 +123,8 @@ async def route(request: sipherd.Request, caller: sipherd.User | None) -> None:
         if not (caller and request.is_same_domain):
             request.remove_auto_answer()  # only the callee's own tenant may switch on a speakerphone
             await present_public_number(request)
+            if caller and request.is_anonymous:  # To has the caller's domain
+                request.change_to(host=callee.domain)
         await call_user(request, callee)
     elif is_call and caller and (callee or not number.startswith(OURS)):
         await call_carrier(request, caller, number)
@@ -134,7 +139,7 @@ async def call_user(request: sipherd.Request, callee: sipherd.User) -> None:
     """Ring a user's phones, or forward the call as the user's settings say. Voicemail takes what is left."""
     settings: Service = callee.settings
     if request.method == "MESSAGE" or may_be_emergency_callback(request, callee):
-        await request.relay(await request.lookup_number())
+        await request.relay([*await request.lookup_number(), *find_other_emergency_caller(request, callee)])
         return
     if settings.reject_anonymous and request.is_anonymous:
         request.reply(433)
@@ -164,6 +169,13 @@ def may_be_emergency_callback(request: sipherd.Request, callee: sipherd.User) ->
     """Return True for a call that no setting may divert. Most emergency centres do not mark their callbacks."""
     is_marked = request.gateway and request.headers.get("Priority", "").lower() == "psap-callback"  # RFC 7090
     return bool(request.is_emergency or is_marked or request.table("spent").get(f"emergency {callee.aor}"))
+
+
+def find_other_emergency_caller(request: sipherd.Request, callee: sipherd.User) -> list[sipherd.Target]:
+    """Return the phones of an extension that has just presented a number of `callee` to an emergency centre."""
+    aor = request.table("spent").get(f"emergency {callee.aor}")
+    is_other = request.method == "INVITE" and isinstance(aor, str) and aor != callee.aor
+    return request.lookup(f"sip:{quote(str(aor), safe='+@')}") if is_other else []
 
 
 def choose_forward(result: sipherd.RelayResult, settings: Service) -> tuple[str, str]:
@@ -228,7 +240,9 @@ async def call_emergency_centre(request: sipherd.Request, caller: sipherd.User, 
         request.uri = f"sip:{prefix}{number}@{caller.domain}"
     await present_public_number(request, caller)  # the centre finds the address by it, and calls it back
     await request.relay_to("carriers")
-    request.table("spent").set(f"emergency {caller.aor}", 1, seconds=CALLBACK_SECONDS)
+    request.table("spent").set(f"emergency {caller.aor}", caller.aor, seconds=CALLBACK_SECONDS)
+    if caller.settings.caller_id and (owner := await request.find_user(caller.settings.caller_id)):
+        request.table("spent").set(f"emergency {owner.aor}", caller.aor, seconds=CALLBACK_SECONDS)
 
 
 async def present_public_number(request: sipherd.Request, caller: sipherd.User | None = None) -> None:

@@ -185,6 +185,16 @@ def test_complete_service_connects_honest_callers(start, name):
     assert AUTO_ANSWER.encode() in reaches(site.ann, BOB, site.bob, AUTO_ANSWER)[0]
 
 
+@pytest.mark.parametrize("name", ["README.md-1", "provider.py", "recipes.md-1"])
+def test_user_of_a_second_tenant_is_called_and_no_extension_captures_an_emergency_call(start, name):
+    site = start(POLICIES[name])
+    site.kit.users.passwords["112@example.com"] = "secret"
+    site.kit.register("sip:112@example.com", site.stranger.contact)
+    assert site.eve.register() == 200
+    assert all(reaches(caller, EVE, site.eve) for caller in (site.carrier, site.ann))
+    assert reaches(site.ann, "112", site.carrier)
+
+
 WITHOUT_CHECKS = CARELESS.replace('on_request("REGISTER")', "on_every_request").replace(
     '    request.save()\n\n@sipherd.on_request("INVITE")\nasync def call(request):\n', "    request.record_route()\n"
 )

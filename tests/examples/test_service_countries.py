@@ -8,7 +8,9 @@ import phonenumbers
 import pytest
 
 from loadtests.nodes.tutorial import tutorial_policy
-from tests.support.features.provider_kit import ALICE, BOB, EVE, LANDLINE, Provider, diversions, where
+from proxy.errors import ConfigError
+from tests.support.features.provider_kit import ALICE, BOB, EVE, LANDLINE, NORTH, Provider, diversions, where
+from tests.support.published_policies import read_published_policies
 from workers.settings.emergency_numbers import list_emergency_numbers
 
 EXTENSION, COLLEAGUE = "100", "101"
@@ -124,3 +126,35 @@ def test_forwarded_call_names_both_extensions_by_their_public_numbers(tenant):
 def test_emergency_call_of_an_extension_is_connected_while_the_database_is_down(tenant):
     tenant.users.away = True
     assert where(tenant.dial("112", EXTENSION)) == "north 112"
+
+
+def test_callback_to_the_main_number_also_rings_the_extension_that_has_presented_it(tenant):
+    tenant.users.aliases[f"sip:{MAIN_NUMBER}@example.com"] = f"sip:{BOB}@example.com"
+    tenant.set(BOB, do_not_disturb=True)
+    assert where(tenant.call_in(MAIN_NUMBER)) == f"box {BOB}"
+    tenant.answer(tenant.dial("112", COLLEAGUE), 200)
+    sent = tenant.request("INVITE", f"sip:{MAIN_NUMBER}@192.0.2.10", caller="sip:112@x.example", source=f"{NORTH}:5060")
+    ringing = {each.to.host.decode() for each in sent if each.message.is_request}
+    assert ringing == {tenant.phones[BOB], tenant.phones[COLLEAGUE]}
+
+
+def test_withheld_call_does_not_name_the_callers_tenant(tenant):
+    assert b"example.com" not in tenant.dial(EVE, EXTENSION, Privacy="id").data
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('"+4930555"', '"030555"', "030555 lacks"),
+        ('"+49900"', '"0900"', "0900 lacks"),
+        ('"+4915",', '"15",', "15 lacks"),
+    ],
+)
+def test_prefix_without_a_country_code_is_rejected(tmp_path, old, new, message):
+    with pytest.raises(ConfigError, match=message):
+        Provider(tmp_path, tutorial_policy().replace(old, new, 1))
+
+
+def test_unknown_country_is_rejected_in_any_policy(tmp_path):
+    with pytest.raises(ConfigError, match='ISO 3166, such as "GB", not "UK"'):
+        Provider(tmp_path, read_published_policies()["README.md-1"].replace('"GB"', '"UK"'))

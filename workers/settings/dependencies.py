@@ -161,7 +161,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
 
 # Settings that only the policy puts to use: it must mention one of these names. The warning suggests the first.
 POLICY_REQUIREMENTS: Final[dict[tuple[str, str], str]] = {
-    ("auth", "enabled"): "authorize challenge",
+    ("auth", "enabled"): "authorize save relay relay_to forward challenge",
     ("lookups", "enabled"): "http_get http_post",
     **{("tasks", name): "task" for name in ("processes", "threads", "at_once", "memory_mb")},
     ("ratelimit", "pipes"): "rate_limit pipe",

@@ -11,6 +11,13 @@ from typing import Final
 _GENERAL_NUMBERS: Final = ("000", "112", "911", "999")
 
 
+def is_known_country(country: str) -> bool:
+    """Return True for a code of ISO 3166 that has a numbering plan."""
+    import phonenumbers  # only a policy that names its country needs it
+
+    return country in phonenumbers.SUPPORTED_REGIONS
+
+
 @cache
 def list_emergency_numbers(country: str) -> tuple[str, ...]:
     """Return the emergency numbers of a country (ISO 3166), the general one first; none for an unknown code."""

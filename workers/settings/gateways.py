@@ -1,6 +1,7 @@
 """The `[gateways.NAME]` sections, which define gateway sets."""
 
 import re
+from ipaddress import IPv4Address
 from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
@@ -39,9 +40,11 @@ def validate_sip_uri(value: str) -> str:
     value = value.strip().strip('<>"')  # accept the form used in headers
     uri = value if value.lower().startswith(("sip:", "sips:")) else f"sip:{value}"
     try:
-        parse_uri(uri.encode())
+        host = parse_uri(uri.encode()).host
     except BadMessage as error:
         raise ValueError(f'is not a SIP URI ({error.reason}): write "sip:192.0.2.50:5060"') from None
+    if host.replace(b".", b"").isdigit():  # no host name is all digits (RFC 1123 §2.1)
+        IPv4Address(host.decode())
     return uri
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_TASKS
+from workers.settings.emergency_numbers import is_known_country
 from workers.settings.policy_code import PolicyCode, compile_policy
 from workers.settings.policy_importer import PolicyImporter, add_library_directory, import_error_advice
 from workers.settings.script_modules import collect_identifiers_used_by_script, find_local_modules
@@ -74,7 +75,7 @@ class RoutingScript:
 
     @property
     def country(self) -> str:
-        """The script's constant `COUNTRY` if that is a code of ISO 3166, such as "GB"; else ""."""
+        """The script's constant `COUNTRY` if that has two letters, such as "GB"; else ""."""
         code = self.namespace.get("COUNTRY")
         return code.upper() if isinstance(code, str) and re.fullmatch("[A-Za-z]{2}", code) else ""
 
@@ -216,6 +217,8 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
         script = _decorated_script(path, namespace, used_names, registrations)
     else:
         script = _script_with_named_handlers(path, namespace, used_names)
+    if script.country and not is_known_country(script.country):
+        raise ConfigError([f'{path}: COUNTRY must be a code of ISO 3166, such as "GB", not "{script.country}".'])
     if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
         raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
     if len(tasks := collect_tasks(modules)) > MAX_TASKS:

@@ -115,6 +115,8 @@ async def find_user(runner: PolicyRunner, number: str, domain: str | None) -> Us
     name = decode_text(encode_text(number)).partition(";")[0]
     if "%" in name:
         name = unquote(name)
+    if worker.emergency_call_matcher.is_emergency_number(encode_text(name)):  # no extension may capture its calls
+        return None
     entry = await _require_directory(worker).find_owner(name, decode_text(tenant))
     if entry is None:
         return None

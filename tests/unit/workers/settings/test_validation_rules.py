@@ -145,6 +145,7 @@ RULES = [
     (f"{MEMBER}, our_name = 'a:65536' }}", "not a host name with", f"{MEMBER}, our_name = '' }}"),
     (f"{MEMBER}, our_name = 'a:0' }}", "not a host name", f"{MEMBER}, our_name = 'a:65535' }}"),
     *((f"{MEMBER}, our_name = 'a:{port}' }}", "not a host name", "") for port in ("", "\u0665")),
+    (f"{MEMBER}, registrar = '192.0.2.300' }}", "300", f"{MEMBER}, registrar = '192.0.2.30' }}"),
     (f"{MEMBER}, registrar = 'a b' }}", "is not a SIP URI", f"{MEMBER}, registrar = '' }}"),
     (f"{MEMBER} }}\n[gateways.a]\ntable = 'dispatcher'\n{URLS}", "1: [gateways.a] has both members",
      f"[gateways.a]\ntable = 'dispatcher'\n{URLS}"),
