@@ -63,7 +63,7 @@ def play(directory: Path, handler: str, scenario: Scenario) -> list[str]:
 )
 def test_peers_complete_a_call(tmp_path, options, steps):
     scenario = Scenario("", "INVITE", BOB, **options)
-    assert play(tmp_path, "request.relay()", scenario) == steps.split(", ")
+    assert play(tmp_path, "request.relay(authenticate=False)", scenario) == steps.split(", ")
 
 
 def test_caller_sends_in_dialog_requests_to_its_outbound_proxy(tmp_path):
