@@ -27,7 +27,7 @@ _SLOW_POLICY_LINES: Final = f"""\
         await request.sleep(0.5)
         while request.method == "INVITE" and not request.cancelled:
             await request.sleep(0.5)
-        request.relay(request.lookup())
+        request.relay(request.lookup(), authenticate=False)  # the parties answer no challenge here
 """
 
 
