@@ -40,7 +40,7 @@ from workers.storage import process as storage
 from workers.system.kernel_addresses import IpAddress
 from workers.system.kernel_routes import KernelRoute
 from workers.tables import dialogs as dialog_files
-from workers.tables import persistent, shared_files
+from workers.tables import persistent, shared_files, users
 from workers.tables.file_specs import make_non_persistent_file_spec
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
@@ -124,6 +124,8 @@ class Machine:
                 **dict.fromkeys(("fsync", "fdatasync", "sched_yield"), _do_nothing),
             },
             secrets: {"randbits": self.random.getrandbits, "token_bytes": self.random.randbytes},
+            # A draw for the hash key of the wrong passwords would shift all later ones, and so every recorded seed.
+            users: {"secrets": SimpleNamespace(randbits=lambda _: 1)},
             udp: {
                 "DatagramSocket": lambda fd, listener: SimulatedSocket(self.node, fd, listener),
                 "MediaRelaySockets": lambda _watch: self.node.open_relay_sockets(),
