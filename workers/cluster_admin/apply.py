@@ -115,7 +115,6 @@ class ApplyRun:
         self._operator = find_operator_name()
         self._contents: Contents = {}
         self._ignore_patterns: list[str] = []
-        self._has_set_aside = False  # an edit with which a node has failed to start
 
     def run(self, rules: SharingRules) -> None:
         """Put this node's files, or an earlier version, into effect everywhere. Raise SipherdError on failure."""
@@ -388,9 +387,7 @@ class ApplyRun:
         if not is_restored:
             lines.append("Not every node is restored")
         elif lines:
-            lines.append(
-                "All other files are as they were" if self._has_set_aside else "All nodes have their files as they were"
-            )
+            lines.append("All nodes have their files as they were")
         else:
             lines.append("Nothing has changed")
         return "\n".join(lines) + ". Correct the cause, and run the command again"
@@ -412,22 +409,14 @@ class ApplyRun:
         previous = self._find_running_files(node)
         if previous is None and not node.changed_files:
             raise SipherdError(f"node {node.number} runs the new files, because it has no previous version")
-        has_failed_to_start = node.may_be_stopped
         if action == "restart":
             self._vacate(node)
         if previous is None or previous == node.change.before:
             self._load(node, action)
             return f"Node {node.number} runs the files that it had before."
+        lent = Change(before=node.change.before, after=previous, log=[])
+        self._load(node, action, change=lent, contents=self._fetch_for(node, [previous]))
         edited = ", ".join(list_changed(previous, node.change.before))
-        contents = self._fetch_for(node, [previous])
-        if has_failed_to_start:  # with the edit on its disk, the node would not start after a reboot either
-            back = Change(before=node.change.before, after=previous, log=node.state.log)
-            back.foreign_links, back.is_unfinished = node.state.foreign_links, node.state.is_unfinished
-            self._step(node, "install", change=back, contents=contents)
-            self._has_set_aside = True
-            self._load(node, action)
-            return f"Node {node.number} runs the previous version. Its edit of {edited} is set aside as a copy."
-        self._load(node, action, change=Change(before=node.change.before, after=previous, log=[]), contents=contents)
         return f"Node {node.number} runs the previous version, without its edit of {edited}."
 
     def _find_running_files(self, node: Node) -> FileSet | None:

@@ -80,7 +80,6 @@ def test_second_run_finishes_one_that_was_interrupted_at_any_step(tmp_path, hold
 @each_layout
 @each_change
 def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, holder, size, needs_restart):
-    set_aside_count = 0
     for position in count():
         cluster = SimulatedCluster(tmp_path / str(position), holder, size)
         old, new = cluster.nodes[1].read_files(), make_edit(cluster, needs_restart)
@@ -90,12 +89,6 @@ def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, hol
             break
         except SipherdError as error:
             message = str(error)
-        if "set aside" in message:  # node 1 has failed to start, and must be able to start again
-            assert needs_restart
-            assert all(node.running == node.read_files() == old for node in cluster.nodes.values())
-            assert any("has a copy of what was replaced" in each for each in cluster.report.fields["warnings"])
-            set_aside_count += 1
-            continue
         assert "Nothing has changed" in message or "All nodes have their files as they were" in message
         assert cluster.report.fields["version"] is None
         assert not any(node["files"] for node in cluster.report.fields["nodes"])
@@ -103,7 +96,6 @@ def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, hol
         assert (cluster.nodes[1].read_files(), cluster.nodes[2].read_files()) == (new, old)
         cluster.apply(restart=True)
         assert cluster.runs(new)
-    assert bool(set_aside_count) == needs_restart
     assert cluster.runs(new)
     assert position > 10 * size
 
