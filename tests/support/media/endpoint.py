@@ -7,6 +7,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from urllib.parse import quote
 
+from loadtests.machine.ports import FIRST_PORT
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -127,7 +128,7 @@ class Endpoint:
         self.user, self.name, self.host, self.network = (
             user,
             f"{user}-{number}-",
-            f"127.0.81.{number % 250 + 1}",
+            f"127.{FIRST_PORT >> 8}.81.{number % 250 + 1}",  # its fixed ports must not collide with a parallel test's
             network,
         )
         self.profile, *video = kind.split("+")
