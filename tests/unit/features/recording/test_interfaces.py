@@ -60,7 +60,7 @@ def test_required_recording_lets_an_emergency_call_pass_that_is_not_tracked(tmp_
 @sipherd.on_request("INVITE")
 async def call(request):
     if request.record_to("recorders", required=True):
-        request.relay("sip:112@192.0.2.31")
+        request.relay("sip:112@192.0.2.31", authenticate=False)
 """
     path = write_files(tmp_path, policy)
     settings = path.read_text().replace("[routing]", '[routing]\nemergency = ["112"]')

@@ -51,6 +51,7 @@ SEEDS = range(int(os.environ.get("SIPHERD_AGEING_SEEDS", "1")))
 AGELESS = {
     *("ChangeLogRingBuffer", "InterProcessQueue", "ProcessTable", "WorkerTable", "CallIdToWorkerMap"),
     *("SharedByteString", "SharedClusterState", "SharedDatabaseTableCache"),
+    "LeakyBuckets",  # a key has one slot, and takes it from any other
 }
 
 

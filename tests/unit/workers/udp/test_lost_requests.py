@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from proxy.features.auth.required_tables import DatabaseReadinessGate
 from proxy.limits import counters
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand
@@ -34,6 +35,7 @@ def test_challenge_is_forgotten_when_another_worker_sheds_requests(context, line
         context.eventfds_of_change_readers = [context.stop_fd] * MAX_RING_READERS
         harness.command(WorkerCommand.SERVE)
         harness.worker_table.set_command(1, WorkerCommand.SERVE)
+        harness.worker.worker_context.features[DatabaseReadinessGate] = None  # no storage process reads the tables
         assert [response.status for response in harness.send()] == [401]
         context.tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + 1).add(counter, 1)
         worker = harness.worker.worker_context
