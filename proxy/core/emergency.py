@@ -50,8 +50,8 @@ class EmergencyMatcher:
             return True
         if self._matches_uri(request.data, request.to_offsets[2], request.to_offsets[3]):
             return True
-        for value in request.named(b"Resource-Priority"):  # noqa: SIM110 - a cpdef function has no closures
-            if self._resource_priority_pattern.search(value):
+        for index in request.header_indexes_by_name(b"Resource-Priority"):
+            if self._resource_priority_pattern.search(request.value(index)):
                 return True
         return False
 
@@ -67,7 +67,8 @@ class EmergencyMatcher:
             offset = max(find_byte(data, start, end, ord(":")) + 1, start)
             if offset < end and data[offset] == ord("+"):
                 offset += 1
-            if not 0 < skip_digits(data, offset, end) - offset <= self._max_number_length:
+            too_long = offset + self._max_number_length + 1
+            if not offset < skip_digits(data, offset, min(end, too_long)) < too_long:
                 return False
         return self._uri_pattern.match(data, start, end) is not None
 

@@ -20,6 +20,7 @@ from proxy.sip.header_ids import (
     CONTENT_TYPE,
     CSEQ,
     FROM,
+    HEADER_NAMES,
     MAX_BREADTH,
     MAX_FORWARDS,
     RECORD_ROUTE,
@@ -38,6 +39,7 @@ _HEADERS_POLICY_CANNOT_CHANGE = frozenset(
     {CALL_ID, CONTENT_LENGTH, CSEQ, FROM, MAX_BREADTH, MAX_FORWARDS, RECORD_ROUTE, ROUTE, TO, VIA}
 )
 MAX_HEADER_NAME_BYTES = 128
+_NAME_LENGTH_BY_HEADER_ID = cython.declare(bytes, bytes([len(HEADER_NAMES.get(header, b"")) for header in range(256)]))
 
 
 class HeaderChanges:
@@ -134,7 +136,7 @@ class HeaderChanges:
     def has_added_header(self, header: int) -> bool:
         """Return True if the changes add a line of the header with the ID `header`."""
         for line in self.lines_to_insert:  # noqa: SIM110 - no closures in cpdef
-            if _header_id_of_line(line) == header:
+            if _line_has_header_id(line, header):
                 return True
         return False
 
@@ -145,7 +147,7 @@ class HeaderChanges:
             if index == first_index and value is not None:
                 return value
         for line in self.lines_to_insert:
-            if _header_id_of_line(line) == header_id:
+            if _line_has_header_id(line, header_id):
                 return line.partition(b":")[2].strip()
         return b""
 
@@ -206,11 +208,22 @@ def _header_id_of_line(line: bytes) -> int:
     return header_id_at(line, 0, find_byte(line, 0, len(line), ord(":")), len(line))
 
 
+@cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(line=bytes, header=cython.uchar, size=cython.int)  # type: ignore[untyped-decorator]
+@cython.returns(cython.bint)  # type: ignore[untyped-decorator]
+@cython.exceptval(-1)  # type: ignore[untyped-decorator]
+def _line_has_header_id(line: bytes, header: int) -> bool:
+    """Return True if an added line belongs to the header with the ID `header`, by its full or its compact name."""
+    size = _NAME_LENGTH_BY_HEADER_ID[header]
+    has_same_length = line[1] == ord(":") or (len(line) > size and line[size] == ord(":"))
+    return has_same_length and _header_id_of_line(line) == header
+
+
 def _line_has_header_name(line: bytes, name: bytes) -> bool:
     """Return True if an added line belongs to the header `name`, in any of its spellings."""
     header = _header_id_of_name(name)
     if header:
-        return _header_id_of_line(line) == header
+        return _line_has_header_id(line, header)  # type: ignore[no-any-return]
     end = find_byte(line, 0, len(line), ord(":"))
     return end == len(name) and equals_ignore_case(line, 0, end, name.lower())
 

@@ -22,7 +22,9 @@ def is_withheld(message: Message, changes: HeaderChanges | None) -> bool:
     start, uri_end = message.value_start[message.first_header_index(FROM)], message.from_offsets[3]
     if _may_withhold(message.data, start, uri_end) and is_withheld_address(message.from_addr):
         return True
-    new_from = b"" if changes is None else changes.new_header_value(FROM)
+    new_from = b"" if changes is None or not changes.line_edits else changes.new_header_value(FROM)
+    if len(new_from) == 0:
+        return False
     return _may_withhold(new_from, 0, len(new_from)) and is_withheld_address(parse_name_addr(new_from))
 
 

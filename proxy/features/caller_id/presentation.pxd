@@ -11,8 +11,7 @@ from proxy.sip.message cimport Message
 
 cdef int FROM, P_ASSERTED_IDENTITY
 
-@cython.locals(forwarding=ForwardingState, is_user=bint, is_asserted=bint, has_auth=bint, has_claimed=bint,
-               is_emergency=bint)
+@cython.locals(forwarding=ForwardingState, is_user=bint, is_asserted=bint, has_auth=bint, has_claimed=bint)
 cpdef protect_caller_id(ProxyRequest request, list targets, bint is_for_gateways)
 @cython.locals(changes=HeaderChanges, is_received=bint)
 cdef bint _has_asserted_identity(ForwardingState forwarding) except -1

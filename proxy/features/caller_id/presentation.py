@@ -49,16 +49,16 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_fo
     is_asserted = not is_user and (request.is_transfer_invite or is_trusted_sender(forwarding))
     has_auth = is_user or request.worker.features.get(Authentication) is not None
     has_claimed = not is_asserted and remove_unverified_claims(forwarding, has_auth)
-    is_emergency = request._is_emergency()
-    if is_user and is_emergency:
+    if is_user and request._is_emergency():
         _identify_emergency_caller(request)
-    elif is_user and not _has_asserted_identity(forwarding):
+        return
+    if is_user and not _has_asserted_identity(forwarding):
         _remove_other_number_from_name(request)
         if has_claimed or is_withheld(forwarding.message, forwarding.pending_header_changes):
             _assert_identity(forwarding, find_verified_uri(request))
     elif has_auth and request.forwarded_by is not None and (is_for_gateways or not _are_phones(targets)):
         _screen_forwarded_call(request)
-    if not is_emergency and is_withheld(forwarding.message, forwarding.pending_header_changes):
+    if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
         untrusted = [] if is_for_gateways else _list_untrusted(forwarding, targets)
         if untrusted or (has_auth and (is_user or is_asserted)):
             _withhold(forwarding, is_asserted, len(untrusted) > 0)

@@ -32,9 +32,11 @@ def apply_screening(request: ProxyRequest, number: bytes, allowed: tuple[bytes, 
         number = find_allowed_number(message, allowed) or number
     uri = user_uri(number, _local_domain(request)) if number else find_verified_uri(request)
     changes = forwarding.pending_header_changes
-    # A user whose own name is "anonymous" withholds nothing by using it.
-    is_own_name = message.from_uri == uri and is_anonymous_uri(parse_uri(uri)) and not request.is_transfer_invite
-    is_private = asks_for_identity_privacy(message, changes) if is_own_name else is_withheld(message, changes)
+    is_private = is_withheld(message, changes)
+    if is_private and not asks_for_identity_privacy(message, changes):
+        # A user whose own name is "anonymous" withholds nothing by using it.
+        is_own_name = message.from_uri == uri and is_anonymous_uri(parse_uri(uri)) and not request.is_transfer_invite
+        is_private = not is_own_name
     _remove_identities(request)
     if is_private and request._is_emergency():  # the emergency centre must be able to call back
         forwarding.header_changes().remove(b"Privacy")

@@ -20,17 +20,17 @@ _buffer = BytesBuilder()
 def encode_invoice_numbers(forwarding: ForwardingState) -> bytes:
     """Return both numbers of a request as it is being relayed, separated by a NUL. A second NUL means withheld."""
     changes, message = forwarding.pending_header_changes, forwarding.message
-    sender = message.from_uri
+    sender = b""
     if changes is None:
         asserted = message.header(P_ASSERTED_IDENTITY) or b""
     else:
         asserted = _find_asserted_identity(changes)
         if FROM in forwarding.headers_before_rewrite:
-            sender = changes.new_header_value(FROM) or sender
+            sender = changes.new_header_value(FROM)
     _buffer.reset()
     _add_user_part(forwarding.request_uri)
     _buffer.add(b"\0")
-    _add_user_part(asserted or sender)
+    _add_user_part(asserted or sender or message.from_uri)
     if is_withheld(message, changes):
         _buffer.add(b"\0")
     return _buffer.to_bytes()
@@ -49,9 +49,11 @@ def _find_asserted_identity(changes: HeaderChanges) -> bytes:
 
 def _add_user_part(address: bytes) -> int:
     """Append the user or number of a URI, or of the last one in angle brackets, because a display name may have any."""
-    p, start = address, len(address)
-    while start > 0 and p[start - 1] != ord("<"):
-        start -= 1
+    p, start = address, 0
+    end = find_byte(p, 0, len(address), ord("<"))
+    while end >= 0:
+        start = end + 1
+        end = find_byte(p, start, len(address), ord("<"))
     colon = end = find_byte(p, start, len(address), ord(":"))
     if colon < 0 or p[start] | 0x20 == ord("u"):  # a service URN
         return 0
