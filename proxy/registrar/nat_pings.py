@@ -75,7 +75,7 @@ def parse_ping_response(data: bytes, size: int) -> int:
     datagram. This works only if the phone has copied our Via unchanged. Other responses are parsed
     and go to `NatPingScheduler.on_response`.
     """
-    if size < _MIN_PING_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
+    if size < _MIN_PING_RESPONSE_BYTES or data[3] != ord("/") or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
     line_end = find_byte(data, 12, _MIN_PING_RESPONSE_BYTES, ord("\n"))
     offset = -1 if line_end < 0 else find_byte(data, line_end, min(size, line_end + _MIN_PING_RESPONSE_BYTES), ord(";"))

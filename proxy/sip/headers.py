@@ -44,10 +44,10 @@ def find_param(params: bytes, name: bytes) -> bytes | None:
 
 def unquote(text: bytes) -> bytes:
     """Unquote and unescape a quoted-string (RFC 3261 §25.1); return other text unchanged."""
-    if text[:1] != b'"':
+    if len(text) == 0 or text[0] != ord('"'):
         return text
     text = text[1:-1]
-    if b"\\" not in text:
+    if find_byte(text, 0, len(text), ord("\\")) < 0:
         return text
     pieces = []
     i = 0
@@ -61,7 +61,7 @@ def unquote(text: bytes) -> bytes:
 
 def quote_string(text: bytes) -> bytes:
     """Return `text` as a quoted-string (RFC 3261 §25.1)."""
-    if b"\\" in text or b'"' in text:
+    if find_byte(text, 0, len(text), ord("\\")) >= 0 or find_byte(text, 0, len(text), ord('"')) >= 0:
         text = text.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
     return b'"' + text + b'"'
 

@@ -180,9 +180,11 @@ class Message:
             indexes.append(index)
             index = self._next_line_of_same_header[index] - 1
         for index in range(0 if known_id else self.header_count):  # unknown headers share ID 0
+            if self.header_id[index]:
+                continue
             start = self.name_start[index]
             end = start + len(name)
-            if self.header_id[index] or end >= self.value_start[index] or TOKEN_CHARS[self.data[end]]:
+            if end >= self.value_start[index] or TOKEN_CHARS[self.data[end]]:
                 continue
             if TOKEN_CHARS[self.data[end - 1]] and equals_ignore_case(self.data, start, end, name.lower()):
                 indexes.append(index)

@@ -121,7 +121,7 @@ def parse_uri(raw: bytes) -> Uri:
     uri.host_is_v6 = uri.lr = False
     uri.port = 0
     uri.is_sip = True
-    if start == 4 and equals_ignore_case(p, 0, 3, b"sip"):
+    if start == 4 and p[0] | 32 == ord("s") and p[1] | 32 == ord("i") and p[2] | 32 == ord("p"):
         uri.scheme = b"sip"
     elif start == 5 and equals_ignore_case(p, 0, 4, b"sips"):
         uri.scheme = b"sips"
@@ -187,9 +187,9 @@ def _check_characters(data: bytes, end: int) -> int:
 
 
 def _read_userinfo(uri: Uri, data: bytes, start: int, at_sign: int) -> int:
-    i = start
-    while i < at_sign and data[i] != ord(":"):
-        i += 1
+    i = find_byte(data, start, at_sign, ord(":"))
+    if i < 0:
+        i = at_sign
     if i == start and i < at_sign:
         raise BadUri("A URI with a password and no user")
     uri.user = slice_bytes(uri.raw, start, i)

@@ -46,7 +46,8 @@ class CdrFile:
 
         A line that corrects an earlier CDR of the same call is not a duplicate.
         """
-        return _cdr_fingerprint(line) in self._recent_cdr_fingerprints
+        recent = cython.declare(set, self._recent_cdr_fingerprints)
+        return _cdr_fingerprint(line) in recent
 
     def open(self) -> bool:
         """Open the CDR file, or reopen it if it has been rotated.

@@ -138,27 +138,27 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     line.add_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
     tag_at = find_byte(key_bytes, 0, len(key), 0) + 1
     tag_end = find_byte(key_bytes, tag_at, len(key), 0)
-    _add_json_string_to_cdr(b',"call_id":', key_bytes[: tag_at - 1] if tag_at else key)
+    _add_json_string_to_cdr(b',"call_id":"', key_bytes[: tag_at - 1] if tag_at else key)
     _add_json_string_to_cdr(
-        b',"caller_tag":', key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES
+        b',"caller_tag":"', key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES
     )
     _add_json_string_to_cdr(
-        b',"callee_tag":', read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES
+        b',"callee_tag":"', read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES
     )
-    _add_json_string_to_cdr(b',"caller":', read_dialog_string(encoded_dialog, FROM_URI_INDEX))
-    _add_json_string_to_cdr(b',"callee":', read_dialog_string(encoded_dialog, TO_URI_INDEX))
+    _add_json_string_to_cdr(b',"caller":"', read_dialog_string(encoded_dialog, FROM_URI_INDEX))
+    _add_json_string_to_cdr(b',"callee":"', read_dialog_string(encoded_dialog, TO_URI_INDEX))
     account, forwarder = (
         read_caller_account(encoded_dialog),
         read_optional_field_value(encoded_dialog, FORWARDED_BY_FIELD),
     )
     source = read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX)
     bridge = read_optional_field_value(encoded_dialog, BRIDGE_FIELD)
-    _add_json_string_to_cdr(b',"account":', account)
-    _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
-    _add_json_string_to_cdr(b',"transferred_by":', read_optional_field_value(encoded_dialog, TRANSFERRED_BY_FIELD))
-    _add_json_string_to_cdr(b',"billed_to":', forwarder or account or host_of(source))
-    _add_json_string_to_cdr(b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
-    _add_json_string_to_cdr(b',"source":', source)
+    _add_json_string_to_cdr(b',"account":"', account)
+    _add_json_string_to_cdr(b',"forwarded_by":"', forwarder)
+    _add_json_string_to_cdr(b',"transferred_by":"', read_optional_field_value(encoded_dialog, TRANSFERRED_BY_FIELD))
+    _add_json_string_to_cdr(b',"billed_to":"', forwarder or account or host_of(source))
+    _add_json_string_to_cdr(b',"joined":"', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES)
+    _add_json_string_to_cdr(b',"source":"', source)
     destination = read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
     remote_phones = read_optional_field_value(encoded_dialog, REMOTE_PHONES_FIELD)
     if remote_phones and leg_offset:
@@ -168,7 +168,7 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
             read_leg_field(encoded_dialog, leg_offset, LEG_CONTACT_INDEX),
             read_leg_field(encoded_dialog, leg_offset, LEG_ROUTES_INDEX),
         )
-    return _add_json_string_to_cdr(b',"destination":', destination)
+    return _add_json_string_to_cdr(b',"destination":"', destination)
 
 
 def _add_time_fields_to_cdr(encoded_dialog: bytes) -> int:
@@ -203,35 +203,36 @@ def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     )
     _cdr_buffer.add(b',"code":')
     _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
-    _add_json_string_to_cdr(b',"reason":', END_REASON_NAMES[reason])
-    _add_json_string_to_cdr(b',"hung_up":', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
-    _add_json_string_to_cdr(b',"refused_by":', rejected_by)
+    _add_json_string_to_cdr(b',"reason":"', END_REASON_NAMES[reason])
+    _add_json_string_to_cdr(b',"hung_up":"', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
+    _add_json_string_to_cdr(b',"refused_by":"', rejected_by)
     _add_json_string_to_cdr(
-        b',"phrase":', EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTION_PHRASE_FIELD)
+        b',"phrase":"',
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTION_PHRASE_FIELD),
     )
-    _add_json_string_to_cdr(b',"gateways":', read_optional_field_value(encoded_dialog, GATEWAYS_TRIED_FIELD))
-    return _add_json_string_to_cdr(b',"number":', read_optional_field_value(encoded_dialog, CALLED_NUMBER_FIELD))
+    _add_json_string_to_cdr(b',"gateways":"', read_optional_field_value(encoded_dialog, GATEWAYS_TRIED_FIELD))
+    return _add_json_string_to_cdr(b',"number":"', read_optional_field_value(encoded_dialog, CALLED_NUMBER_FIELD))
 
 
 def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[bytes, ...]) -> int:
     """Append the call's dialog profiles to the CDR, and the dialog variables named in `variables`."""
     line = _cdr_buffer
     line.add(b',"profiles":[')
-    separator = b"["
+    separator = b'["'
     for name, value in decode_pairs(read_dialog_string(encoded_dialog, PROFILES_INDEX)):
         _add_json_string_to_cdr(separator, name)
-        _add_json_string_to_cdr(b",", value)
+        _add_json_string_to_cdr(b',"', value)
         line.add(b"]")
-        separator = b",["
+        separator = b',["'
     line.add(b'],"variables":{')
-    separator = EMPTY_BYTES
+    separator = b'"'
     for index in range(len(variables)):
         name = variables[index]
         variable = find_value_by_name(read_dialog_string(encoded_dialog, VARIABLES_INDEX), name)
         if variable is not None and variables.index(name) == index:
             _add_json_string_to_cdr(separator, name)
-            _add_json_string_to_cdr(b":", variable)
-            separator = b","
+            _add_json_string_to_cdr(b':"', variable)
+            separator = b',"'
     return line.add(b"}")
 
 
@@ -241,7 +242,7 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     _add_invoice_fields_to_cdr(encoded_dialog)
     cause = read_failure_cause(encoded_dialog)
     if cause:
-        _add_json_string_to_cdr(b',"cause":', cause)
+        _add_json_string_to_cdr(b',"cause":"', cause)
     _add_reason_headers_to_cdr(encoded_dialog)
     _add_stored_json_to_cdr(b',"failed_attempts":', read_optional_field_value(encoded_dialog, FAILED_ATTEMPTS_FIELD))
     forwards = read_optional_field_value(encoded_dialog, FORWARDS_FIELD)
@@ -254,9 +255,9 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         read_optional_field_value(encoded_dialog, VERSTAT_FIELD),
     )
     if attest or verstat:
-        _add_json_string_to_cdr(b',"attest":', attest)
-        _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, ORIGID_FIELD))
-        _add_json_string_to_cdr(b',"verstat":', verstat)
+        _add_json_string_to_cdr(b',"attest":"', attest)
+        _add_json_string_to_cdr(b',"origid":"', read_optional_field_value(encoded_dialog, ORIGID_FIELD))
+        _add_json_string_to_cdr(b',"verstat":"', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
     if flags & FLAG_RECORDED:
         line.add(b',"siprec":' + format_recording_for_cdr(encoded_dialog))
@@ -280,7 +281,7 @@ def _add_inferences_to_cdr(flags: int, margin: bytes, is_end_inferred: bool) -> 
         _add_seconds_to_cdr(b',"answer_margin":', min(decode_numbers(margin, 1)[0], MAX_ANSWER_MARGIN_MS))
     bases = [basis for basis, flag in FLAG_BY_END_BASIS.items() if flags & flag]
     if is_end_inferred and bases:
-        _add_json_string_to_cdr(b',"end_basis":', bases[0].encode())
+        _add_json_string_to_cdr(b',"end_basis":"', bases[0].encode())
 
 
 def format_forwards(stored: bytes) -> bytes:
@@ -290,9 +291,9 @@ def format_forwards(stored: bytes) -> bytes:
 
 def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:
     """Append the Reason header of the BYE, CANCEL or failure response that ended the call, and its Q.850 cause."""
-    prefix, reasons = b',"hangup_reason":', read_hangup_reason(encoded_dialog)
+    prefix, reasons = b',"hangup_reason":"', read_hangup_reason(encoded_dialog)
     if not reasons and not get_u64(encoded_dialog, ANSWERED_MS_OFFSET):
-        prefix, reasons = b',"details":', read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD)
+        prefix, reasons = b',"details":"', read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD)
     if not reasons:
         return 0
     _add_json_string_to_cdr(prefix, reasons)
@@ -304,13 +305,13 @@ def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
     numbers = read_optional_field_value(encoded_dialog, INVOICE_NUMBERS_FIELD)
     separator = find_byte(numbers, 0, len(numbers), 0)
     if separator >= 0:
-        _add_json_string_to_cdr(b',"dialled":', numbers[:separator])
+        _add_json_string_to_cdr(b',"dialled":"', numbers[:separator])
         end = find_byte(numbers, separator + 1, len(numbers), 0)
-        _add_json_string_to_cdr(b',"caller_id":', numbers[separator + 1 : end if end >= 0 else len(numbers)])
+        _add_json_string_to_cdr(b',"caller_id":"', numbers[separator + 1 : end if end >= 0 else len(numbers)])
         if end >= 0:
             _cdr_buffer.add(b',"withheld":true')
     user = read_optional_field_value(encoded_dialog, CALLED_USER_FIELD)
-    return _add_json_string_to_cdr(b',"called_user":', user) if user else 0
+    return _add_json_string_to_cdr(b',"called_user":"', user) if user else 0
 
 
 def _add_stored_json_to_cdr(prefix: bytes, stored: bytes) -> int:
@@ -335,8 +336,8 @@ def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int)
         if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
-            _add_json_string_to_cdr(b'{"callee_tag":', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX))
-            _add_json_string_to_cdr(b',"destination":', read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX))
+            _add_json_string_to_cdr(b'{"callee_tag":"', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX))
+            _add_json_string_to_cdr(b',"destination":"', read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX))
             _add_seconds_to_cdr(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
             _add_time_or_null_to_cdr(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
             line.add(b"}")
@@ -365,15 +366,12 @@ def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
 
 
 def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
-    """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
+    """Append `text` as a JSON string to the CDR being built, after `prefix`, which ends with the opening quote."""
     p, is_plain, line = text, _IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
-    if not text:
-        return line.add(b'""')
     for index in range(len(text)):
         if not is_plain[p[index]]:
-            return line.add(orjson.dumps(decode_utf8_for_json(text)))
-    line.add(b'"')
+            return line.add(orjson.dumps(decode_utf8_for_json(text))[1:])
     line.add(text)
     return line.add(b'"')
 
@@ -408,7 +406,7 @@ def _add_hex_number_to_cdr(number: int) -> int:
         start -= 1
         digits[start] = HEX_DIGITS[number & 15]
         number >>= 4
-    return _cdr_buffer.add(digits[start:16])  # type: ignore[arg-type]
+    return _cdr_buffer.add_slice(digits, start, 16)  # type: ignore[arg-type]
 
 
 def ms_to_seconds(milliseconds: int) -> float:

@@ -164,9 +164,16 @@ def _dialog_string_offset(record: bytes, string_index: int) -> int:
 
 def find_name_value_pair(record: bytes, offset: int, end: int, name: bytes) -> int:
     """Return the offset of the pair `name` in the name-value list `record[offset:end]`, or else `end`."""
+    size = cython.declare(cython.Py_ssize_t, len(name))
+    first_byte = cython.declare(cython.uchar, name[0] if size else 0)
     while offset < end:
         next_offset = _name_value_pair_end(record, offset, end)
-        if slice_equals(record, offset + 1, offset + 1 + record[offset], name):
+        # Many names have the same length, and one byte is faster to compare.
+        if (
+            record[offset] == size
+            and (size == 0 or record[offset + 1] == first_byte)
+            and slice_equals(record, offset + 1, offset + 1 + size, name)
+        ):
             return offset
         offset = next_offset
     return end

@@ -137,7 +137,9 @@ class AddressGroups(Feature):
         rows: list[AddressRow] = []
         for version, mask, networks in self._networks_by_prefix_length:
             if version == ip_version:
-                rows += networks.get(ip_integer >> (address_bits - mask), ())
+                found = networks.get(ip_integer if mask == address_bits else ip_integer >> (address_bits - mask))
+                if found is not None:
+                    rows.extend(found)
         return rows
 
 

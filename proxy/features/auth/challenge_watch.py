@@ -70,7 +70,8 @@ class ChallengeWatch(TimerOwner):
 
     def on_challenge(self, request: ServerRequest, header_lines: bytes) -> None:
         """Watch the challenge with these header lines."""
-        if request.method != "REFER" and (request.in_dialog or request.method not in ("REGISTER", "INVITE")):
+        is_watched = not request.in_dialog and (request.forwarding.is_invite or request.method == "REGISTER")
+        if not is_watched and request.method != "REFER":
             return
         challenge = self._open_challenges.get(request.source.hostport)
         if challenge is None:

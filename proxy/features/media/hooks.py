@@ -37,7 +37,7 @@ class MediaHooks(Feature):
         message = forwarding_state.message
         if dialog.has_leg() and _may_offer(message) and is_reinviting(dialog):
             raise RequestRejected("Request Pending", 491)
-        if message.method == "UPDATE" and dialog.bridge is not None:
+        if not forwarding_state.is_invite and message.method == "UPDATE" and dialog.bridge is not None:
             return create_bridged_update_fork(forwarding_state, dialog)
         if dialog.has_flag(FLAG_USES_MEDIA_RELAY):
             return create_sdp_rewriting_fork(forwarding_state, dialog)
@@ -53,7 +53,7 @@ class MediaHooks(Feature):
 
 
 def _may_offer(request: Message) -> bool:
-    return request.method == "INVITE" or (request.method == "UPDATE" and request.body_end > request.body_start)
+    return request.method == "INVITE" or (request.body_end > request.body_start and request.method == "UPDATE")
 
 
 def install_media_anchoring(worker: WorkerContext, media_anchor: MediaAnchor | None) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+import cython
 import orjson
 
 from proxy.features.media.relays import NgResponse
@@ -59,6 +60,8 @@ def _stats_by_party(parties: dict[str, Any], reports: Any) -> CallQualityStatsDi
 def _read_party(party: Any, reports: Any) -> tuple[CallQualityStatsDict, int]:
     """Return a party's statistics, and the relay's time of its last audio packet or 0. `reports` is by SSRC."""
     stats, last_audio_at = {"packets": 0}, 0
+    media = cython.declare(dict)
+    stream = cython.declare(dict)
     for media in party.get(b"medias", ()):
         for stream in media.get(b"streams", ()):
             if b"RTP" not in stream.get(b"flags", ()):

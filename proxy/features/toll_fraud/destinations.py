@@ -277,7 +277,7 @@ def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Ta
             # on the second pass of a spiral, the Route parameters prove the party
             if not is_party and not _route_proves_recipient_is_trusted(forwarding_state):
                 return False
-            return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
+            return not forwarding_state.is_invite or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in _CHARGEABLE_METHODS:
         return True
     if (
