@@ -130,6 +130,7 @@ async def outlive(case: Case) -> None:
     """The call's maximum duration runs out after the fault."""
     caller, callee = await case.ring(f"{LIFETIME_HEADER}: {_LIFETIME_S}\r\n")
     await case.wait_for_last_moment()
+    case.is_at_checkpoint = False  # the fault waits for the ACK, because the duration counts from the answer
     await _expect_server_byes(case, (caller, await case.answer(callee)), "Lifetime Timeout")
 
 
