@@ -36,7 +36,9 @@ cdef class CallTracker(DialogObserver):
     ) except -1
     @cython.locals(dialog=Dialog)
     cpdef Dialog find_dialog(self, ForwardingState forwarding_state)
-    @cython.locals(method=str, status=int, has_gateway=bint)
+    @cython.locals(
+        method=str, status=int, has_gateway=bint, is_replicated_bye=bint, may_need_gap=bint, is_repeated=bint
+    )
     cdef int on_in_dialog_request(self, ForwardingState forwarding_state, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
     cdef on_invite_rejected(self, ForwardingState forwarding_state, int status)

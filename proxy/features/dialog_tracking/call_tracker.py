@@ -40,6 +40,7 @@ from proxy.features.dialog_tracking.failover.unreplicated import (
 )
 from proxy.features.dialog_tracking.in_dialog.bye_tracker import ByeTracker
 from proxy.features.dialog_tracking.in_dialog.cseq import (
+    is_recorded_request,
     raise_bye_cseq,
     restore_refer_event_id,
     restore_response_cseq,
@@ -153,6 +154,9 @@ class CallTracker(DialogObserver):
         REFER creates.
         """
         method = forwarding_state.message.method
+        is_replicated_bye = method == "BYE" and dialog.store.rules.replicated
+        may_need_gap = is_replicated_bye and self.failover.peers_may_have_unreplicated_calls()
+        is_repeated = may_need_gap and is_recorded_request(forwarding_state, dialog)  # before its CSeq is stored
         if method == "NOTIFY" and dialog.has_leg():
             restore_refer_event_id(forwarding_state, dialog)
         has_gateway = dialog.has_gateway()
@@ -195,12 +199,8 @@ class CallTracker(DialogObserver):
             return 481
         if dialog.has_leg():
             translate_in_dialog_request_cseq(forwarding_state, dialog)
-        if (
-            method == "BYE"
-            and self.dialog_tracker.store.rules.replicated
-            and (self.failover.peers_may_have_unreplicated_calls() or dialog.get_optional_field(BYE_CSEQS_FIELD))
-        ):
-            raise_bye_cseq(forwarding_state, dialog, self.failover.has_just_replaced_worker_of(dialog))
+        if may_need_gap or (is_replicated_bye and dialog.get_optional_field(BYE_CSEQS_FIELD)):
+            raise_bye_cseq(forwarding_state, dialog, is_repeated or self.failover.has_just_replaced_worker_of(dialog))
         return 0
 
     def _on_bridged_request(self, forwarding_state: ForwardingState, dialog: Dialog) -> int:

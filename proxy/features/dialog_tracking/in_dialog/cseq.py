@@ -78,12 +78,20 @@ def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dia
             store_cseq_offset_of_initial_invite(dialog, forwarding_state.message.to_tag, received, received + shift)
 
 
+def is_recorded_request(forwarding_state: ForwardingState, dialog: Dialog) -> bool:
+    """Return True if the record already has a request's CSeq, so that some node has forwarded an earlier copy."""
+    hiding = forwarding_state.topology_hiding_state
+    if hiding is not None and hiding.is_b2bua and not dialog.from_caller:
+        return False  # the CSeq of the callee's first request is stored as soon as it arrives
+    return dialog.has_leg() and 0 < forwarding_state.message.cseq == dialog.sender().cseq
+
+
 def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog, may_be_retransmission: bool) -> None:
     """Increase a forwarded BYE's CSeq beyond those of the requests that an unreachable peer may have sent.
 
     A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2). A retransmission must get the CSeq of
     the first copy, because the recipient would take another one for a new BYE, and respond 481.
-    `may_be_retransmission` is True if this worker has just replaced one that may have forwarded the BYE.
+    `may_be_retransmission` is True if another node, or this worker's predecessor, may have forwarded the BYE.
     """
     received_cseq = forwarding_state.message.cseq
     raised = find_raised_bye_cseq(dialog.recipient(), received_cseq)

@@ -145,3 +145,18 @@ def test_new_worker_leaves_a_bye_gap_once_retransmissions_have_ended(node: Node,
     node.advance(worker_age_s)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert (bye.message.cseq > 10_000) == has_gap
+
+
+@pytest.mark.parametrize("is_retransmitted", [False, True], ids=["new", "retransmitted"])
+def test_bye_that_a_peer_has_forwarded_before_an_outage_gets_no_gap(node: Node, is_retransmitted: bool) -> None:
+    """With anycast, the retransmission may reach a node that has the call's record, but not the BYE's transaction."""
+    answer = connect_and_sync(node)
+    last_cseq = ping(node)
+    forwarded = requests(node.follow_up(answer, "BYE"), "BYE") if is_retransmitted else []
+    node.crash()
+    node.takeover.worker_started_ms = 0  # the worker of another node, which has been running all along
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
+    node.advance(3)
+    (bye,) = requests((node.repeat_follow_up if is_retransmitted else node.follow_up)(answer, "BYE"), "BYE")
+    assert (bye.message.cseq > last_cseq + 10_000) != is_retransmitted
+    assert all(each.data == bye.data for each in forwarded)
