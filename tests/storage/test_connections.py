@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from tempfile import gettempdir
 from typing import cast
 
 import pytest
@@ -216,8 +217,9 @@ def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
     """The URL of a database with empty tables, through a pool of two sessions."""
     url = make_url(postgresql.prepare_empty_database("bounced"))
     port = find_free_port()
-    for directory in (tmp_path, tmp_path.parent, tmp_path.parent.parent):
-        directory.chmod(0o755)  # PgBouncer runs as another user
+    for directory in (tmp_path, *tmp_path.parents):
+        if directory.parent.is_relative_to(gettempdir()):
+            directory.chmod(0o755)  # PgBouncer runs as another user
     (tmp_path / "users").write_text(f'"{url.username}" "{url.password}"\n')
     (tmp_path / "pgbouncer.ini").write_text(
         f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n[pgbouncer]\n"
