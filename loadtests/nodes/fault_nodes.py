@@ -25,6 +25,7 @@ id = {id}
 domains = ["{domain}"]
 secret = "the nodes of this test share it"
 runtime_dir = "var"
+protected_mode = false
 [listen]
 udp = ["{address}:5060", "127.0.0.1:5060"]
 [workers]

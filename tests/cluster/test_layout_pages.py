@@ -226,6 +226,7 @@ def test_switchover_spreads_two_virtual_ips(create_machines):
     config = read_toml("ha-virtual-ip.md").replace(
         '"10.0.0.10" } }', '"10.0.0.10" }, other = { address = "10.0.0.11" } }'
     )
+    config = config.replace("[dialog]", '[dialog]\nsharing_tag = "vip"')  # with two tags, one must be named
     set_up_first_pair(machines, config)
     machines.start(peer_count=1)
     owners, is_done = {}, threading.Event()
