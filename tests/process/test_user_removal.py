@@ -116,7 +116,8 @@ def test_old_password_is_rejected_on_all_nodes(pair, shared_url):
 def test_user_deleted_by_sql_is_rejected_within_seconds(pair, shared_url):
     one, other = start_cluster(pair, [shared_url] * 2)
     assert remove_user(shared_url, "alice", "example.com")
-    wait_for(lambda: attempts(one) == attempts(other) == CHALLENGED, 5)
+    for node in (one, other):  # in turn, because further attempts at the first node would be throttled
+        wait_for(lambda node=node: attempts(node) == CHALLENGED, 5)
     assert_alice_is_gone(one, other)
 
 
