@@ -464,10 +464,10 @@ class RateLimitTable:
         """Return the index after the last entry in use, so that a scan leaves the rest of a large table untouched."""
         remaining = self.arena.u32(_PIPE_COUNT_OFFSET)
         for entry_index in range(self.capacity):
-            if remaining == 0:
-                return entry_index
             if self.arena.u32(self._entry_offset(entry_index)):
-                remaining -= 1
+                remaining = max(remaining, 1) - 1  # a damaged count may be too low
+            elif remaining == 0:
+                return entry_index
         return self.capacity
 
     def _lock(self) -> bool:
