@@ -302,7 +302,7 @@ def _find_reusable_leg(record: bytes) -> int:
     draft=bytearray, store=DialogStore, leg_offset=cython.Py_ssize_t, p=cython.p_uchar, flags=cython.uint
 )
 def _add_default_pings(draft: bytearray, store: DialogStore, leg_offset: int) -> None:
-    """Have both parties of a call with a gateway pinged, unless the policy has chosen the pings."""
+    """Turn on pings to both parties of a call with a gateway, unless the policy has chosen the pings."""
     p = draft
     flags = get_u32(p, FLAGS_OFFSET)
     has_gateway = flags & _GATEWAY_CALLER_FLAG or p[leg_offset + LEG_FLAGS_OFFSET] & _GATEWAY_CALLEE_FLAG

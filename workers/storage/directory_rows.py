@@ -66,7 +66,7 @@ def read_page(databases: DatabaseSet, kind: bytes, after_id: int) -> list[Direct
 
 
 def to_number_row(alias: DirectoryRow) -> DirectoryRow | None:
-    """Return the owner of an alias with that as its public number. None: it is none, or the owner's name is one."""
+    """Return the row of an alias's owner, or None unless the alias is a public number and the owner's name is not."""
     name, _, domain = alias.value.rpartition("@")
     is_needed = is_public_number(alias.name) and not is_public_number(name)
     return DirectoryRow(alias.id, name, domain, alias.name) if is_needed else None

@@ -532,7 +532,7 @@ class ProvisioningSyncState:
             if user is not None and user.has_local_changes:
                 version = next_record_version(0, self.node_id, record.version)
                 state = ProvisionedRecordVersionAndChecksums(version, local_checksum, local_checksum)
-            elif _loses_user_settings(table, columns, record):  # as an older version, it is fetched again
+            elif _loses_user_settings(table, columns, record):  # a lower record version fetches it again
                 state = ProvisionedRecordVersionAndChecksums(record.version - 1, local_checksum, local_checksum)
             if user is not None:
                 fields[record_id] = field_versions.describe_user(table, rows, state.version, user.versions)

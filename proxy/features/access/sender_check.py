@@ -92,7 +92,7 @@ def _is_named_service(forwarding: ForwardingState, target_uri: bytes) -> bool:
 
 
 def _require_authentication(request: ProxyRequest) -> bool:
-    """Have the sender authenticated. Return False if it is too late for a challenge, as after a phone has rung."""
+    """Restart the policy after authenticating the sender. Return False if it is too late for a challenge."""
     if request.has_unawaited_authorize:
         raise request.make_missing_await_error()
     if request.final_status >= 300 or request.dropped:
