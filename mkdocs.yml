@@ -5,11 +5,9 @@ site_dir: build/site
 use_directory_urls: false
 strict: true
 hooks:
-  - docs/site_hooks.py
-  - docs/site_diagrams.py
+  - docgen/site_hooks.py
+  - docgen/site_diagrams.py
 exclude_docs: |
-  *.py
-  __pycache__/
   /sipherd.1
 not_in_nav: |
   /source/

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Final
 
-PACKAGES: Final = ("converter", "proxy", "sipherd", "workers")
+PACKAGES: Final = ("proxy", "sipherd", "workers")
 COMMON_HEADER: Final = "proxy/cold_paths.h"  # included first in every module
 DIRECTIVES: Final = {"language_level": 3, "annotation_typing": False, "binding": False, "emit_code_comments": False}
 # These have no Python version, so even a server in plain Python needs them. They stay outside the shared library.

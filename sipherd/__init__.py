@@ -20,80 +20,19 @@ The server handles in-dialog requests, Record-Route, preloaded routes, OPTIONS p
 by itself. Text is `str`, and bodies are `bytes`. `sipherd.testing` runs a policy without a network.
 """
 
-from proxy.api.public.decorators import (
-    every,
-    on_branch,
-    on_event,
-    on_every_request,
-    on_in_dialog,
-    on_reply,
-    on_request,
-    on_start,
-    password_source,
-    task,
-    user_settings,
-)
-from proxy.api.public.headers import Headers
-from proxy.api.public.message_snapshot import Snapshot
-from proxy.api.public.records import Dialog, Event, SqlResult, Table, Translation
-from proxy.api.public.reply import RelayResult, Reply, Response
-from proxy.api.public.request import Request
-from proxy.api.public.saved_changes import SavedChanges
-from proxy.api.public.sdp import Sdp
-from proxy.api.public.server import Server
-from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
-from proxy.dialog.validation import Validity
-from proxy.errors import TableError
-from proxy.features.auth.address_groups import AddressRow
-from proxy.features.lookups.http_lookup import HttpResult
-from proxy.features.lookups.sql_query import SqlChange
-from proxy.features.stir_shaken.verdict import Verdict
-from proxy.features.tasks.task import Task, TaskError
-from proxy.gateways.routes import Routes
-from proxy.sip.sdp import MediaStream
-from workers.runtime.task_resources import resource
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
-__all__ = [
-    "Address",
-    "AddressRow",
-    "Branch",
-    "Dialog",
-    "Event",
-    "Gateway",
-    "Headers",
-    "HttpResult",
-    "MediaStream",
-    "RelayResult",
-    "Reply",
-    "Request",
-    "Response",
-    "Routes",
-    "SavedChanges",
-    "Sdp",
-    "Server",
-    "Snapshot",
-    "SqlChange",
-    "SqlResult",
-    "Table",
-    "TableError",
-    "Target",
-    "Task",
-    "TaskError",
-    "Translation",
-    "Uri",
-    "User",
-    "Validity",
-    "Verdict",
-    "every",
-    "on_branch",
-    "on_event",
-    "on_every_request",
-    "on_in_dialog",
-    "on_reply",
-    "on_request",
-    "on_start",
-    "password_source",
-    "resource",
-    "task",
-    "user_settings",
-]
+if TYPE_CHECKING:
+    from sipherd.policy_api import *  # noqa: F403
+else:
+
+    def __getattr__(name: str) -> object:
+        """Load the policy API on first use. The command line and the supervisor must start without the SIP core."""
+        if not find_spec(f"{__name__}.{name}"):
+            api = import_module("sipherd.policy_api")
+            globals().update({public: getattr(api, public) for public in api.__all__}, __all__=api.__all__)
+        if name not in globals():
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return globals()[name]

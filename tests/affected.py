@@ -16,7 +16,7 @@ from tests.support.imports import scan_imports
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 _SOURCE_SUFFIXES: Final = (".py", ".pyi", ".pyx", ".pxd")
-_PRODUCT: Final = ("converter/", "proxy/", "sipherd/", "workers/")
+_PRODUCT: Final = ("proxy/", "sipherd/", "workers/")
 _BUILD_FILES: Final = ("pyproject.toml", "setup.py", "setup_support/", "requirements/")
 _TESTS_OF_EVERY_FILE: Final = ("tests/test_architecture.py", "tests/test_documents.py", "tests/test_tidy.py")
 # These run the product or a simulation in other processes, which their imports do not show.

@@ -32,7 +32,6 @@ LAYERS = (
     ("proxy.routing",),
     ("workers",),
     ("sipherd",),
-    ("converter",),
 )
 RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
 
@@ -82,7 +81,7 @@ NOT_IN_THE_PACKET_PATH = {
 # fmt: on
 PACKET_PATH = (
     "workers.udp.datagrams",
-    "workers.settings.policy_script",
+    "workers.policy.policy_script",
     "workers.udp.resolver",
     "workers.udp.counter_publisher",
     "workers.udp.event_loop",
@@ -106,7 +105,7 @@ SUPERVISOR = (
     "workers.runtime.logs",
     "workers.supervisor.signals",
     "workers.supervisor.sockets",
-    "workers.cli.start",
+    "workers.start",
     "workers.supervisor.process",
 )
 
@@ -121,7 +120,6 @@ EXCEPTIONS = {
     ("proxy.storage.statements", "sqlalchemy"): "as proxy.storage.schema",
     ("proxy.storage.statements", "proxy.dialog.encoding.rows"): "where a row of a dialog has its version",
     ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.encoding.rows",
-    ("workers.cli.command_line", "converter.command"): "`sipherd convert` starts the converter",
 }
 # Fast paths that duplicate the general code; tests run both on the same messages.
 FAST_PATHS = {
@@ -153,7 +151,7 @@ def sources() -> list[Path]:
     """Return all source files of the product, sorted."""
     return sorted(
         path
-        for package in ("converter", "proxy", "sipherd", "workers")
+        for package in ("proxy", "sipherd", "workers")
         for path in (ROOT / package).rglob("*")
         if path.suffix in {".py", ".pyi", ".pyx", ".pxd"}
     )
@@ -232,6 +230,20 @@ def test_imports_follow_the_layers():
             assert RANK[target] < RANK[home], f"{importer} must not import {imported}"
 
 
+def test_the_product_has_three_floors():
+    """`sipherd` is what people use, `workers` are the processes, and `proxy` decides."""
+    packages = {path.parent.name for path in ROOT.glob("*/__init__.py")}
+    assert packages - {"docgen", "loadtests", "setup_support", "tests"} == {"proxy", "sipherd", "workers"}
+    assert max(rank for package, rank in RANK.items() if package.startswith("proxy.")) < RANK["workers"]
+    assert RANK["workers"] < RANK["sipherd"]
+    assert {path.parent.name for path in ROOT.glob("workers/*/__init__.py")} == {*PROCESSES, *SHARED_BY_PROCESSES}
+
+
+def test_load_tests_import_nothing_from_the_tests():
+    """The user agents and servers that both need are in loadtests/phones and loadtests/nodes."""
+    assert [(path, name) for path, name in imports_from_tests() if path.parts[0] == "loadtests"] == []
+
+
 def test_proxy_package_imports_no_os_modules():
     barred = OPERATING_SYSTEM | {"tests", "loadtests", "conf", "posix"}
     for path in sources():
@@ -269,23 +281,11 @@ PROCESSES = (
     "tracer",
     "udp",
 )
-# The modules that start processes, and the command line.
-STARTERS = {
-    "workers.cli",
-    "workers.cli.command_line",
-    "workers.cli.quick_commands",
-    "workers.cli.process_roles",
-    "workers.cli.start",
-    "workers.cli.user_subcommands",
-    "workers.cluster_admin.agent",
-    "workers.cluster_admin.switchover",
-    "workers.cluster_setup.host_setup",
-    "workers.demo.node",
-    "workers.demo.scenario",
-}
+SHARED_BY_PROCESSES = ("policy", "provisioning", "runtime", "settings", "system", "tables")
+STARTERS = {"workers.process_roles", "workers.start"}
 # These run in the command line or in a fork of the control process, and open the databases with
 # the code of the storage process.
-DATABASE_CLIENTS = ("workers.backup.", "workers.cli.cdr_replay", "workers.provisioning.", "workers.control.api.")
+DATABASE_CLIENTS = ("workers.provisioning.", "workers.control.api.")
 
 
 def import_graph(types: bool = False) -> dict[str, set[str]]:
@@ -446,15 +446,11 @@ def test_no_process_imports_another():
     seen = 0
     for importer, imported in graph.items():
         home = importer.split(".")[:2]
-        for process in PROCESSES:
+        for process in PROCESSES if home[0] == "workers" else ():
             directory = f"workers.{process}"
             of_it = {each for each in imported if each.startswith(f"{directory}.")}
             seen += len(of_it)
             if process == "storage" and importer.startswith(DATABASE_CLIENTS):
-                continue
-            if process == "archiver" and importer == "workers.cli.cdr_export":  # reads the archiver's files
-                continue
-            if importer.startswith("workers.explain."):  # simulates a node inside the command line
                 continue
             if of_it and ".".join(home) != directory:
                 assert importer in STARTERS, f"{importer} must not import {sorted(of_it)}"

@@ -14,21 +14,21 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters
 from proxy.sip.message import Message
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World, address, policy_from
 from tests.support.markdown import anchors
 from tests.support.streams.pki import certificate
 from workers.control.statistics import COMPUTED_STATISTICS
+from workers.policy.policy_script import load_policy
 from workers.runtime.child import ExitCode
-from workers.settings.policy_script import load_policy
 from workers.settings.sections import Config
 from workers.settings.value_types import SettingsSection
 from workers.supervisor import signals
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
@@ -41,8 +41,7 @@ POLICY = (DOCS / "policy.md").read_text()
 
 
 def test_generated_documentation_is_up_to_date():
-    script = str(DOCS / "generate.py")
-    done = subprocess.run([sys.executable, script, "--check"], capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-m", "docgen", "--check"], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -64,10 +63,10 @@ def test_settings_mentioned_in_docs_exist():
 
 
 def test_pages_named_in_messages_and_shipped_files_exist():
-    sources = [path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
+    sources = [path for name in ("proxy", "sipherd", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
     shipped = [path for path in ROOT.glob("conf/**/*") if path.is_file()]
     text = "\n".join(path.read_text(errors="replace") for path in (*sources, *shipped) if path.suffix != ".pyc")
-    named = set(re.findall(r"\b((?:docs|proxy|workers)/[\w/-]+\.md)(?:#([\w-]+))?", text))
+    named = set(re.findall(r"\b((?:docs|proxy|sipherd(?!/share|/docs)|workers)/[\w/-]+\.md)(?:#([\w-]+))?", text))
     assert len(named) > 50
     for page, anchor in named:
         assert (ROOT / page).is_file(), page
@@ -153,14 +152,14 @@ def test_log_events_in_troubleshooting_guide_exist():
     explained = re.findall(r"^- (`.*?`): ", TROUBLE, re.MULTILINE)
     named = {event for line in explained for event in re.findall(r"`(.*?)`", line)}
     assert len(named) > 10
-    sources = [path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
+    sources = [path for name in ("proxy", "sipherd", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
     code = "".join(path.read_text() for path in sources)
     assert not [event for event in named if f'"{event}"' not in code]
 
 
 def test_rules_cited_in_code_exist_in_architecture():
     written = set(re.findall(r"^\*\*(R\d+) ", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE))
-    sources = [path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py*")]
+    sources = [path for name in ("proxy", "sipherd", "workers") for path in ROOT.glob(f"{name}/**/*.py*")]
     texts = [path.read_text() for path in sources if path.suffix in {".py", ".pyx", ".pxd"}]
     named = {rule for text in texts for rule in re.findall(r"\bR[1-9]\d?\b", text)}
     assert named

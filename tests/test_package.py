@@ -53,7 +53,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_installed_package_works_with_empty_configuration(installed):
     (installed / "s.toml").write_text("")
-    result = run(installed, "-m", "workers", "check", "-c", "s.toml")
+    result = run(installed, "-m", "sipherd", "check", "-c", "s.toml")
     verdict, policy = result.stdout.splitlines()
     assert (result.returncode, verdict, result.stderr) == (0, "s.toml: no errors.", "")
     assert policy.endswith("/workers/conf/routing.py (bundled).")
@@ -61,7 +61,7 @@ def test_installed_package_works_with_empty_configuration(installed):
     assert stdout == f"{installed}/lib/workers/conf/routing.py\n"
     assert (installed / "lib/workers/conf/sipherd.toml").exists()
     assert shipped(installed / "lib/workers/conf/examples") == shipped(ROOT / "conf/examples")
-    kit = "from workers.policy_kit import PolicyKit\nfrom workers.settings.routing import DEFAULT_SCRIPT\n"
+    kit = "from sipherd.testing import PolicyKit\nfrom workers.settings.routing import DEFAULT_SCRIPT\n"
     played = "print(PolicyKit(DEFAULT_SCRIPT).request('OPTIONS', 'sip:example.com'))"
     assert run(installed, "-c", kit + played).stdout == "[192.0.2.1:5060 200 OK]\n"
 
@@ -70,7 +70,7 @@ def test_missing_default_policy_gives_clear_error(installed):
     (installed / "s.toml").write_text("")
     script = installed / "lib/workers/conf/routing.py"
     moved = script.rename(installed / "moved.py")
-    result = run(installed, "-m", "workers", "check", "-c", "s.toml")
+    result = run(installed, "-m", "sipherd", "check", "-c", "s.toml")
     moved.rename(script)
     assert result.returncode == 1
     assert result.stderr == (

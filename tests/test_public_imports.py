@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from workers.policy_kit import PolicyKit
+from sipherd.testing import PolicyKit
 
 LINES = [
     "from proxy.dialog.validation import Validity",
@@ -22,7 +22,7 @@ LINES = [
     "from proxy.sip.headers import parse_contacts",
     "from proxy.sip.message import Message",
     "from proxy.sip.uri import parse_uri, uri_with",
-    "from workers.policy_kit import CALLER, PolicyKit",
+    "from sipherd.testing import CALLER, PolicyKit",
 ]
 
 

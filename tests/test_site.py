@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
+from sipherd.cli.quick_commands import format_help_by_topic
 from tests.support.markdown import anchors
-from workers.cli.quick_commands import format_help_by_topic
 from workers.control.commands import command_help
 
 pytestmark = pytest.mark.slow
@@ -73,7 +73,7 @@ def test_pages_with_diagrams_load_mermaid_from_the_site(site):
 def build_one_page(project: Path, text: str) -> subprocess.CompletedProcess[str]:
     """Build a site that has the manual's settings and a single page."""
     settings = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[0]
-    (project / "mkdocs.yml").write_text(settings.replace("- docs/", f"- {DOCS}/"))
+    (project / "mkdocs.yml").write_text(settings.replace("- docgen/", f"- {ROOT}/docgen/"))
     (project / "docs").mkdir()
     (project / "docs/index.md").write_text(text)
     return build(project, project / "site")
@@ -110,7 +110,7 @@ def test_cdr_reference_has_exactly_the_fields_that_are_written():
 
 
 def test_source_cites_every_rfc_that_the_manual_lists():
-    files = [path for name in ("converter", "proxy", "workers") for path in (DOCS.parent / name).rglob("*.py")]
+    files = [path for name in ("proxy", "sipherd", "workers") for path in (DOCS.parent / name).rglob("*.py")]
     citations = re.findall(r"RFCs? ?[\d, and]+", " ".join(path.read_text() for path in files))
     listed = re.findall(r"^\| ([\d, ]+) \|", (DOCS / "interop.md").read_text(), re.MULTILINE)
     numbers = set(re.findall(r"\d{4}", " ".join(listed)))

@@ -36,7 +36,7 @@ ALLOWED_SLEEPS = {
     "workers/control/client.py::_connect": ("in the command: until a server that has just begun takes commands"),
     "workers/control/reload.py::reload_server": "in the command: until the server has tried it",
     "workers/control/upgrade.py::upgrade_server": "in the command: until the upgrade has ended",
-    "workers/cluster_admin/switchover.py::wait_for": "in the command: until a node is ready, or serves",
+    "sipherd/cluster_admin/switchover.py::wait_for": "in the command: until a node is ready, or serves",
     "workers/control/stop.py::stop_server": "in the command: until the server has ended",
     "workers/storage/database.py::Database.run_in_transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"
@@ -178,7 +178,7 @@ def test_file_names_are_not_generic():
 def test_only_listed_functions_sleep():
     sleeping = set()
     for path in PYTHON:
-        if named(path).partition("/")[0] not in {"converter", "proxy", "workers"}:
+        if named(path).partition("/")[0] not in {"proxy", "sipherd", "workers"}:
             continue
         if "sleep" not in path.read_text(encoding="utf-8"):
             continue
@@ -205,7 +205,7 @@ def is_sleep(node: ast.AST) -> bool:
 
 DOCUMENTS = [path for path in FILES if path.suffix == ".md"]
 LINK = re.compile(r"(?<!!)\[[^\]\n]+\]\(([^)\s]+)\)")
-MENTION = re.compile(r"`((?:proxy|workers|tests|docs|conf|loadtests)/[\w./-]*\w)`")
+MENTION = re.compile(r"`((?:proxy|sipherd|workers|tests|docgen|docs|conf|loadtests)/[\w./-]*\w)`")
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=named)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import vulture
 
-from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
+from sipherd.converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ USED_ELSEWHERE = {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "num_tickets",
-        "__call__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
+        "__call__", "__getattr__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
         "connection_made", "datagram_received", "mtime", "reducer_override", "submodule_search_locations",
     },
     "parameters of OpenSIPS commands": {
@@ -76,7 +76,7 @@ USED_BY_INDEX = re.compile(
 
 def emitted_helpers() -> set[str]:
     """Return the converter's run-time helpers that are named in the code that it generates."""
-    sources = (ROOT / "converter").glob("*/*.py")
+    sources = (ROOT / "sipherd/converter").glob("*/*.py")
     text = " ".join(path.read_text() for path in sources if path.parent.name != "runtime")
     return SOURCE_BY_HELPER_FUNCTION.keys() & re.findall(r"\w+", text)
 
@@ -84,7 +84,7 @@ def emitted_helpers() -> set[str]:
 def unused() -> set[str]:
     """Return the names that Vulture reports as unused or unreachable."""
     reader = vulture.Vulture(ignore_decorators=ENTRIES)
-    reader.scavenge([str(ROOT / package) for package in ("converter", "proxy", "workers")])
+    reader.scavenge([str(ROOT / package) for package in ("proxy", "sipherd", "workers")])
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
     others += [ROOT / "docs/reference/policy-api.md", ROOT / "docs/policy-first-api.md"]
     words = set(re.findall(r"\w+", " ".join(path.read_text() for path in others)))

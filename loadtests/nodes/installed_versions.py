@@ -28,7 +28,7 @@ class InstalledSipherdVersions:
         """
         root = self.directory / version
         root.mkdir()
-        for name in ("proxy", "conf"):
+        for name in ("bin", "conf", "proxy", "sipherd"):
             (root / name).symlink_to(PROJECT_ROOT / name)
         shutil.copytree(PROJECT_ROOT / "workers", root / "workers", ignore=_ignore_generated_c_files)
         for module, (old, new) in (edits or {}).items():

@@ -30,6 +30,8 @@ from proxy.shm.changes import MAX_RING_READERS
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.storage import queries
+from sipherd.testing.policy_kit import credentials
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import SharedLogLevels
@@ -38,12 +40,10 @@ from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator
 from workers.runtime.user_directory import open_directory_records
 from workers.settings.file import load_config
-from workers.settings.policy_script import compile_script
 from workers.storage.directory_writes import try_write_record
 from workers.tables.runtime_dir import prepare_runtime_dir
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import reserve_disk_space
-from workers.testing.policy_kit import credentials
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
 from workers.udp import event_loop, process

@@ -231,8 +231,16 @@ class Sipherd(Server):
             f"[location]\ncapacity = {capacity}\n"
         )
 
+    @property
+    def program(self) -> list[str]:
+        """The `sipherd` command of `source_root`, which may be another release.
+
+        With an option before the script, an in-place upgrade also starts it with this Python.
+        """
+        return [sys.executable, "-P", str(self.source_root / "bin/sipherd")]
+
     def server_command_line(self) -> list[str]:
-        return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]
+        return [*self.program, "run", "-c", str(self.config_path)]
 
     def start(self, timeout_s: float = 60.0) -> float:
         """Start the server and also wait until its log reports that all processes are up."""
@@ -251,7 +259,7 @@ class Sipherd(Server):
         """
         environment = dict(os.environ, PYTHONPATH=str(self.source_root))
         return subprocess.run(
-            [sys.executable, "-m", "workers", *arguments],
+            [*self.program, *arguments],
             cwd=self.source_root,
             env=environment,
             capture_output=True,

@@ -35,9 +35,10 @@ from proxy.core.local_names import ServerIdentity
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
+from sipherd.testing.fake_worker import address
+from workers.policy.policy_script import load_policy
 from workers.runtime.mailbox import IpcMailbox
 from workers.settings.certificates import TlsContexts
-from workers.settings.policy_script import load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint, SettingsSection
@@ -46,7 +47,6 @@ from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system import allocator
 from workers.system.stream_listeners import StreamListener, open_listening_socket
-from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
 

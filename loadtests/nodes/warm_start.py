@@ -52,9 +52,10 @@ def main() -> None:
     """
     gc.disable()  # imports leave hardly any garbage
     use_pure_python_unless_fully_compiled()
-    from workers.cli import command_line, start  # noqa: F401
-    from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_lint import lint_script
+    from sipherd.cli import command_line  # noqa: F401
+    from workers import start  # noqa: F401
+    from workers.policy.lint.errors import lint_script
+    from workers.policy.policy_script import compile_script, run_script
     from workers.settings.value_types import SettingsSection
 
     for path in PROJECT_ROOT.glob("workers/*/process.py"):
@@ -116,10 +117,10 @@ def _redirect_standard_streams(paths: list[str]) -> None:
 
 
 def _run_python_command(argv: list[str]) -> int:
-    """Run `python <argv>` inside this process: `-m workers` (the sipherd command), `-c CODE` or a script."""
+    """Run `python <argv>` inside this process: `-m sipherd` (the sipherd command), `-c CODE` or a script."""
     sys.orig_argv = [sys.executable, *argv]
-    if argv[:2] == ["-m", "workers"]:
-        from workers import cli
+    if argv[:2] == ["-m", "sipherd"]:
+        from sipherd import cli
 
         sys.argv = ["sipherd", *argv[2:]]
         cli.main()
@@ -307,7 +308,7 @@ class PreloadedServer:
 
     def launch(self) -> Self:
         """Start the server without waiting for it."""
-        argv = ["-m", "workers", "run", "-c", str(self.config_path)]
+        argv = ["-m", "sipherd", "run", "-c", str(self.config_path)]
         self.process = shared_fork_server().start(argv, self.log_path)
         return self
 

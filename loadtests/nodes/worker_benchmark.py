@@ -21,13 +21,13 @@ from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.message import parse
-from workers.settings.policy_script import RoutingScript, load_policy
+from sipherd.testing import policy_kit
+from sipherd.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
+from workers.policy.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.wakeups import ChangeLogNotifier
-from workers.testing import policy_kit
-from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.udp import event_loop, loop_io
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallToWorkerDispatcher

@@ -23,11 +23,11 @@ from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.phone import Phone, hang_up
+from loadtests.phones.rtp_endpoint import RtpEndpoint, establish_media_call, has_two_way_audio, relay_settings
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.upgrade_calls import upgrade_and_kill_old_workers
 from loadtests.reliability.upgrades import UpgradableServer
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from tests.support.servers.rtp import RtpEndpoint, establish_media_call, has_two_way_audio, relay_settings
 
 _POLICY: Final = """
 import sipherd

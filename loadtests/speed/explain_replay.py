@@ -63,7 +63,7 @@ def measure(server: PreloadedServer, users: list[str], count: int) -> float:
     """Replay `count` CDRs, check and print the result, and return the CPU seconds."""
     cdrs = server.directory / "cdr.jsonl"
     changed = write_cdrs(cdrs, users, count)
-    command = [sys.executable, "-m", "workers", "explain", "-c", str(server.config_path), "--json"]
+    command = [sys.executable, "-m", "sipherd", "explain", "-c", str(server.config_path), "--json"]
     command += ["--policy", str(server.directory / "new.py"), "--replay", str(cdrs)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None

@@ -15,10 +15,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from loadtests.results.command import build_option_parser
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.settings.policy_script import RoutingScript, load_policy
-from workers.testing.fake_worker import FakeWorker, address
+from sipherd.testing.fake_worker import FakeWorker, address
+from workers.policy.policy_script import RoutingScript, load_policy
 
 _MAX_POLICY_CPU_US = 2.5
 _MESSAGES_PER_ROUND = 5_000

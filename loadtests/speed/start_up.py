@@ -49,7 +49,7 @@ def _measure(node: Sipherd) -> dict[str, float]:
         seconds["node"] = sum(seconds.values())
         for command in _COMMANDS:
             before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-            arguments = [sys.executable, "-m", "workers", *command.split(), "-c", str(node.config_path)]
+            arguments = [sys.executable, "-m", "sipherd", *command.split(), "-c", str(node.config_path)]
             subprocess.run(arguments, cwd=node.source_root, stdout=subprocess.DEVNULL, check=command != "health")
             seconds[f"sipherd {command}"] = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
     return seconds

@@ -25,7 +25,7 @@ def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport,
     `config` is sipherd's configuration file. The database server's CPU time is not included.
     """
     before, started_at = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
-    command = [sys.executable, "-m", "workers", "db", *arguments, "-c", str(config)]
+    command = [sys.executable, "-m", "sipherd", "db", *arguments, "-c", str(config)]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
     elapsed, after = time.monotonic() - started_at, resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime

@@ -65,7 +65,7 @@ def _is_policy_frame(frame: FrameType) -> bool:
     if module == _POLICY_MODULE_NAME:
         return True
     package = module.partition(".")[0]
-    if package in ("proxy", "workers") or package in sys.stdlib_module_names:
+    if package in ("proxy", "sipherd", "workers") or package in sys.stdlib_module_names:
         return False
     return "/site-packages/" not in file and "/dist-packages/" not in file
 

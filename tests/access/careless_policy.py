@@ -5,8 +5,8 @@ from __future__ import annotations
 import textwrap
 from pathlib import Path
 
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit, credentials, is_digest_challenge
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit, credentials, is_digest_challenge
 
 ALICE, BOB, ABROAD, PASSWORD = "+4930555100", "+4930555101", "+88213700001", "secret"
 ALICES_PHONE, BOBS_PHONE, STRANGER = "192.0.2.1:5060", "192.0.2.2:5060", "203.0.113.9:5060"

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from loadtests.reliability.ledger.agent import Transaction, UserAgent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.toll_fraud_agents import CARRIER, PASSWORD, SERVER, VOICEMAIL, Agent, Site
-from workers.testing.policy_kit import PolicyKit
 
 ANN, BOB, EVE = "+4930555100", "+4930555101", "+4930555200"
 SPARE = "192.0.2.51"

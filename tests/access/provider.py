@@ -11,6 +11,8 @@ from proxy.dialog.view import DialogView
 from proxy.features.b2bua.other_sites import OPERATIONS
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.toll_fraud_agents import (
     CARRIER,
     EDGE,
@@ -22,8 +24,6 @@ from tests.support.features.toll_fraud_agents import (
     VOICEMAIL,
     Agent,
 )
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
 
 OURS, THEIRS = "example.com", "example.net"  # Bob's tenant, and the other one
 BOB, ANN, CAY, EVE, FAY = "+4930555101", "+4930555100", "+4930555102", "+4930555200", "+4930555201"

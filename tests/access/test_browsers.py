@@ -5,8 +5,8 @@ import pytest
 from proxy.constants import WSS
 from proxy.sip.address import address_with_transport
 from proxy.sip.browsers import list_certificate_names, mark_as_browser
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit, as_datagram
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit, as_datagram
 
 POLICY = """
 import sipherd

@@ -31,7 +31,7 @@ SMALL = "\n[workers]\nudp = 1\ndrain_seconds = 1\n"
 PAIR, SITE_B = ["10.0.0.1", "10.0.0.2"], ["10.1.0.1", "10.1.0.2"]
 # HOST sipherd cluster agent -c FILE
 SSH = """#!/bin/sh
-cd {sources} && exec ip netns exec {prefix}-$(readlink {directory}/$1) {python} -m workers $3 $4 \\
+cd {sources} && exec ip netns exec {prefix}-$(readlink {directory}/$1) {python} -m sipherd $3 $4 \\
     -c {directory}/$(readlink {directory}/$1)/sipherd.toml
 """
 

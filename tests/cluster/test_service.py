@@ -12,10 +12,10 @@ from zoneinfo import ZoneInfo
 from loadtests.machine.namespaces import PHONES_IP, VIRTUAL_IP
 from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
+from loadtests.phones.baresip import Baresip, wait_for_two_way_audio
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
-from tests.support.baresip_runner import Baresip, wait_for_two_way_audio
 from tests.support.servers.tutorial_pair import CARRIERS, tutorial_pair
 
 ALICE, BOB, CAROL, OFFLINE = (f"+493055510{digit}" for digit in range(4))

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
+from loadtests.phones.baresip import Baresip
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.e2e.sipp_runner import Sipp
-from tests.support.baresip_runner import Baresip
 from tests.support.servers.forked_starts import forked_starts
 
 HERE = Path(__file__).resolve().parent

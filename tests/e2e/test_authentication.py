@@ -12,9 +12,9 @@ import pytest
 
 from loadtests.machine import processes
 from loadtests.nodes.servers import Server, Sipherd, wait_until
+from loadtests.phones.baresip import Baresip, call_and_check_audio
 from loadtests.reliability.guessing import PasswordGuesser
 from tests.e2e.sipp_runner import Sipp
-from tests.support.baresip_runner import Baresip, call_and_check_audio
 from tests.support.servers.subscribers import PASSWORD, SETTINGS, add_users
 
 pytestmark = pytest.mark.ours

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from converter.compare import comparison
-from converter.compare.media_relay import RELAY_ADDRESS, running_media_relay
+from sipherd.converter.compare import comparison
+from sipherd.converter.compare.media_relay import RELAY_ADDRESS, running_media_relay
 
 SCRIPT = """#!KAMAILIO
 listen=udp:192.0.2.100:5060

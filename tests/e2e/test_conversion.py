@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from converter.command import run
-from converter.compare import comparison
-from converter.compare.isolated_network import run_isolated
-from converter.compare.scenarios import Scenario
+from sipherd.converter.command import run
+from sipherd.converter.compare import comparison
+from sipherd.converter.compare.isolated_network import run_isolated
+from sipherd.converter.compare.scenarios import Scenario
 from tests.support.convert.oracle.cases import Case
 from tests.support.convert.oracle.original import fill_database, is_installed
 from tests.support.sizes import sized
@@ -95,7 +95,7 @@ def test_converted_default_script_works_on_kamailios_database(default_script, tm
         Scenario("", "REGISTER", "sip:127.0.0.1", password="wrong"),
     ]
     plan = comparison.ComparisonTestSetup(("127.0.0.1", 5060), "127.0.0.1", [], scenarios)
-    command = [sys.executable, "-m", "workers", "run", "-c", str(settings)]
+    command = [sys.executable, "-m", "sipherd", "run", "-c", str(settings)]
     played = run_isolated(comparison._run_scenarios_on_server, command, tmp_path / "log", plan, timeout_s=120)
     last = [steps[-1][1][-1].data[:11] for steps in played]
     assert last == [b"SIP/2.0 200", b"SIP/2.0 200", b"SIP/2.0 401"]

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from converter.conversion import convert_script
 from loadtests.machine.ports import find_free_port
+from sipherd.converter.conversion import convert_script
+from sipherd.testing import PolicyKit
 from tests.support.convert.oracle.original import is_kamailio_6
-from workers.policy_kit import PolicyKit
 
 pytestmark = pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")
 

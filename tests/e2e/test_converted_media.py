@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from converter.compare.isolated_network import run_isolated
-from converter.compare.scenarios import ScenarioPlayer
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.decoded import decode_dialog_record
+from sipherd.converter.compare.isolated_network import run_isolated
+from sipherd.converter.compare.scenarios import ScenarioPlayer
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.convert.oracle.cases import DOMAIN, Case, parse_cases
 from tests.support.convert.oracle.converted import KitNetwork, compare_case, convert_case, format_steps, list_decisions
 from tests.support.convert.oracle.original import Results, call_label, is_installed, play_all
-from workers.testing.policy_kit import PolicyKit
 
 RELAY_HOST, RELAY_PORT = "127.0.0.200", 2223
 # The kit's media relay changes only the connection address, so only that line of SDP is compared.

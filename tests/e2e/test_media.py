@@ -28,18 +28,18 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.failover_pair import FailoverNode, run_failover_pair
 from loadtests.nodes.rtpengine import HOST, SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
+from loadtests.phones.baresip import Baresip
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, establish_call, hang_up
-from loadtests.phones.wire import Dialog
-from tests.e2e.browser_runner import Browser, is_browser_available
-from tests.support.baresip_runner import Baresip
-from tests.support.media.fixtures import checked_sdp  # noqa: F401
-from tests.support.servers.rtp import (
+from loadtests.phones.rtp_endpoint import (
     RtpEndpoint,
     are_relays_idle,
     establish_media_call,
     has_two_way_audio,
     relay_settings,
 )
+from loadtests.phones.wire import Dialog
+from tests.e2e.browser_runner import Browser, is_browser_available
+from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
 

@@ -14,7 +14,7 @@ from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone, hang_up
-from tests.support.servers.rtp import RtpEndpoint, relay_settings
+from loadtests.phones.rtp_endpoint import RtpEndpoint, relay_settings
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from converter.compare.scenarios import ScenarioPlayer
+from sipherd.converter.compare.scenarios import ScenarioPlayer
 from tests.support.convert.oracle.cases import DOMAIN, parse_cases
 from tests.support.convert.oracle.converted import KitNetwork, build_kit, convert_case
 from tests.support.convert.oracle.original import call_label, is_kamailio_6, play_to_original

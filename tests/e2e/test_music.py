@@ -11,13 +11,13 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.baresip import Baresip, start_external_call, wait_for_two_way_audio
 from loadtests.phones.phone import Phone
+from loadtests.phones.rtp_endpoint import RtpEndpoint, establish_media_call, has_two_way_audio, relay_settings
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import Baresip, start_external_call, wait_for_two_way_audio
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
-from tests.support.servers.rtp import RtpEndpoint, establish_media_call, has_two_way_audio, relay_settings
 from tests.support.servers.transfers import answer_reinvite, refer, update_remote_media
 
 pytestmark = pytest.mark.ours

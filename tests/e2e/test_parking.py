@@ -9,15 +9,15 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.baresip import start_external_call, wait_for_two_way_audio, write_tone
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP
+from loadtests.phones.rtp_endpoint import are_relays_idle
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import Leg
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import start_external_call, wait_for_two_way_audio, write_tone
 from tests.support.media.fixtures import checked_sdp  # noqa: F401
-from tests.support.servers.rtp import are_relays_idle
 from tests.support.servers.transfers import expect_history, read_cdrs
 
 pytestmark = pytest.mark.ours

@@ -15,8 +15,8 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone
+from loadtests.phones.rtp_endpoint import RtpEndpoint, establish_media_call, relay_settings
 from tests.support.servers import load_runs
-from tests.support.servers.rtp import RtpEndpoint, establish_media_call, relay_settings
 from tests.support.sizes import sized
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]

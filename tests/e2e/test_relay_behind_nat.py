@@ -10,8 +10,8 @@ import pytest
 from loadtests.machine.ports import unique_loopback_address
 from loadtests.nodes.rtpengine import HOST, SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.rtp_endpoint import RtpEndpoint, relay_settings
 from tests.support.servers.anchored_call import POLICY, Call, list_received
-from tests.support.servers.rtp import RtpEndpoint, relay_settings
 from tests.support.workers.child_fixtures import is_readable
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]

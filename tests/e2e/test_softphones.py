@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.baresip_runner import call_and_check_audio
+from loadtests.phones.baresip import call_and_check_audio
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone
+from loadtests.phones.rtp_endpoint import RtpEndpoint, relay_settings
 from tests.support.servers.anchored_call import POLICY, Call, list_received, talk
-from tests.support.servers.rtp import RtpEndpoint, relay_settings
 from tests.support.servers.transfers import answer_reinvite
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")]

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import Sipherd
+from loadtests.phones.baresip import Baresip, call_and_check_audio, wait_for_two_way_audio
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import Baresip, call_and_check_audio, wait_for_two_way_audio
 from tests.support.servers.load_runs import run
 
 pytestmark = pytest.mark.ours

@@ -12,20 +12,20 @@ import pytest
 
 from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.baresip import Baresip, start_external_call, wait_for_two_way_audio, write_tone
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Dialog, ReceivedSipMessage
-from tests.e2e.conftest import run_server
-from tests.e2e.worker_crash import WorkerCrash
-from tests.support.baresip_runner import Baresip, start_external_call, wait_for_two_way_audio, write_tone
-from tests.support.media.fixtures import checked_sdp  # noqa: F401
-from tests.support.servers.rtp import (
+from loadtests.phones.rtp_endpoint import (
     RtpEndpoint,
     are_relays_idle,
     establish_media_call,
     has_two_way_audio,
     relay_settings,
 )
+from loadtests.phones.wire import Dialog, ReceivedSipMessage
+from tests.e2e.conftest import run_server
+from tests.e2e.worker_crash import WorkerCrash
+from tests.support.media.fixtures import checked_sdp  # noqa: F401
 from tests.support.servers.subscribers import PASSWORD, SETTINGS, add_users
 from tests.support.servers.transfers import (
     answer_reinvite,

@@ -13,10 +13,10 @@ import pytest
 
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.baresip import Baresip, call_and_check_audio
 from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import ReceivedSipMessage
 from tests.e2e.conftest import run_server
-from tests.support.baresip_runner import Baresip, call_and_check_audio
 from tests.support.servers.stream_phone import StreamPhone
 from tests.support.streams.pki import certificate
 

@@ -12,9 +12,9 @@ import pytest
 
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.routes import Routes
+from sipherd.testing import PolicyKit
+from sipherd.testing.policy_kit import credentials
 from tests.support.calls.transcript import EXAMPLES
-from workers.policy_kit import PolicyKit
-from workers.testing.policy_kit import credentials
 
 DEFAULT_POLICY = EXAMPLES.parent / "routing.py"
 WITHOUT_CARRIERS = {"mobile"}  # its users only call each other

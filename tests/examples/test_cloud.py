@@ -11,11 +11,11 @@ from pydantic import ValidationError
 from proxy.constants import TLS
 from proxy.features.gateways.failover import Gateways
 from proxy.sip.address import address_with_transport
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
 from tests.support.streams.pki import certificate
 from workers.settings.gateways import GatewaySettings
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
 
 CARRIER, NUMBER = "192.0.2.50:5060", "sip:+4930111@127.0.0.1"
 TEAMS_HOST = "sip.pstnhub.microsoft.com"

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from sipherd.testing import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
-from workers.policy_kit import PolicyKit
 from workers.settings.exposure import private_address_warnings
 from workers.settings.file import load_config
 

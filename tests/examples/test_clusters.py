@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
-from workers.cli.command_line import check_config_and_policy
+from sipherd.cli.command_line import check_config_and_policy
 from workers.clusterer import keys
 from workers.settings.file import load_config
 

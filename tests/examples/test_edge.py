@@ -12,9 +12,9 @@ from proxy.dialog.encoding import decoded
 from proxy.features.gateways.failover import Gateways
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
 
 SETTINGS = EXAMPLES / "edge" / "two_backends.toml"
 EDGE, PHONE, CARRIER = "127.0.0.1:5060", "203.0.113.9:40001", "192.0.2.50"

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
+from sipherd.testing import PolicyKit
+from sipherd.testing.fake_worker import Sent
 from tests.support.calls.transcript import EXAMPLES
 from tests.support.streams.pki import certificate
-from workers.policy_kit import PolicyKit
-from workers.testing.fake_worker import Sent
 
 DOCS = EXAMPLES.parents[1] / "docs"
 BLOCK = re.compile(r"^```(?:python|toml)\n(.*?)^```", re.MULTILINE | re.DOTALL)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from sipherd.testing import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
-from workers.policy_kit import PolicyKit
 from workers.settings.exposure import open_server_warnings, private_address_warnings
 from workers.settings.file import load_config
 

@@ -7,9 +7,9 @@ from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.registrar.expire import expire_bindings, expiry_cutoffs_without_cluster
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import CallAndRegistrationHistory
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
 from workers.control.commands.history import describe_history_event
-from workers.testing.policy_kit import PolicyKit
 from workers.timekeeper.history import build_events_for_expired_bindings
 
 ALICE, BOB = "sip:alice@example.com", "sip:bob@example.com"

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.billing.call_detail import build_cdr
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit, credentials
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit, credentials
 
 INTEGRATIONS = Path(__file__).resolve().parents[2] / "conf" / "examples" / "integrations"
 LRN = "http://127.0.0.1:8080/lrn/+12125551213"

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from sipherd.testing import PolicyKit
 from tests.support.published_policies import read_published_policies
-from workers.policy_kit import PolicyKit
-from workers.settings.policy_script import load_policy
-from workers.settings.script_analysis import ScriptAnalysis
-from workers.settings.script_open_relay import find_open_relays
+from workers.policy.lint.analysis import ScriptAnalysis
+from workers.policy.lint.open_relay import find_open_relays
+from workers.policy.policy_script import load_policy
 
 ROOT = Path(__file__).resolve().parents[2]
 SENDER = "198.51.100.77:5060"

@@ -9,9 +9,9 @@ import pytest
 
 from proxy.dialog.states import EndReason
 from proxy.features.uac.dialog_requests import InDialogSender
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
 
 ROOT = EXAMPLES.parents[1]
 BOB, BOBS_PHONE = "sip:bob@example.com", "192.0.2.2:5060"

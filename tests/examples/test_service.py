@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.encoding.decoded import decode_dialog_record
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import credentials
 from tests.support.features.provider_kit import (
     ALICE,
     BOB,
@@ -24,8 +26,6 @@ from tests.support.features.provider_kit import (
     diversions,
     where,
 )
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import credentials
 
 
 @pytest.fixture

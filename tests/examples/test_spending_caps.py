@@ -9,10 +9,10 @@ import pytest
 
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
 from proxy.sip.headers import parse_contacts
+from sipherd.testing import PolicyKit
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import build_via_line, credentials
 from tests.support.calls.transcript import EXAMPLES
-from workers.policy_kit import PolicyKit
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import build_via_line, credentials
 
 CARRIER = "192.0.2.50:5060"
 BOBS_PHONE = "192.0.2.2:5060"

@@ -3,8 +3,8 @@
 import shutil
 from pathlib import Path
 
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.streams.pki import certificate
-from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).parents[2]
 FILES = [ROOT / "conf/examples/webrtc" / name for name in ("office.toml", "office.py")]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.support.servers.process_harness import SOURCES
 
-COMMAND = (sys.executable, "-m", "workers", "ctl")
+COMMAND = (sys.executable, "-m", "sipherd", "ctl")
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(SOURCES)}
 
 

@@ -6,14 +6,14 @@ import sys
 
 import pytest
 
+from sipherd.demo.results import DemoResults
 from tests.support.servers.process_harness import SOURCES
-from workers.demo.results import DemoResults
 
 CDR = {"call_id": "a", "duration": 3.0}
 
 
 def test_demo_keeps_all_calls_and_leaves_no_files(tmp_path):
-    command, environment = [sys.executable, "-m", "workers", "demo"], {**os.environ, "TMPDIR": str(tmp_path)}
+    command, environment = [sys.executable, "-m", "sipherd", "demo"], {**os.environ, "TMPDIR": str(tmp_path)}
     done = subprocess.run(command, cwd=SOURCES, env=environment, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert "Calls kept      8 of 8" in done.stdout

@@ -36,7 +36,7 @@ def server(make_server: ServerFactory) -> Server:
 @pytest.fixture
 def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
     binary = tmp_path / "sipherd"
-    binary.write_text(f'#!/bin/sh\nexec {sys.executable} -m workers "$@"\n')
+    binary.write_text(f'#!/bin/sh\nexec {sys.executable} -m sipherd "$@"\n')
     binary.chmod(0o755)
     parameters = {"binary": binary, "config": server.config_path, "user": "root", "log": server.log_path}
     environment = {

@@ -39,7 +39,7 @@ def compiled() -> list[Path]:
 def clone(tmp_path: Path) -> Path:
     """A copy of the sources with only the modules compiled before the first start."""
     directory = tmp_path / "clone"
-    for package in ("proxy", "workers", "conf"):
+    for package in ("proxy", "sipherd", "workers", "conf"):
         unwanted = shutil.ignore_patterns("*.so", "*.c")
         shutil.copytree(SOURCES / package, directory / package, ignore=unwanted)
     put(directory, [path for path in compiled() if path.name.startswith(ALWAYS_COMPILED)])
@@ -55,7 +55,7 @@ def put(directory: Path, modules: list[Path]) -> None:
 
 def start(server: Server, clone: Path, **environment: str) -> None:
     """Start the server as ./run does."""
-    command = [sys.executable, "-m", "workers", "run", "-c", str(server.config_path)]
+    command = [sys.executable, "-m", "sipherd", "run", "-c", str(server.config_path)]
     variables = {**os.environ, "PYTHONPATH": str(clone), **environment}
     with server.log_path.open("wb") as log:
         server.process = subprocess.Popen(command, cwd=clone, stderr=log, env=variables)
@@ -99,7 +99,7 @@ def test_uncompiled_server_refuses_to_start_by_default(make_server, clone):
     put(clone, compiled()[:-1])
     (clone / "loadtests").symlink_to(SOURCES / "loadtests")
     starter = ForkServerClient({"PYTHONPATH": str(clone), "PYTHONSAFEPATH": "1"})
-    arguments = ["-m", "workers", "run", "-c", str(server.config_path)]
+    arguments = ["-m", "sipherd", "run", "-c", str(server.config_path)]
     server.process = starter.start(arguments, server.log_path)
     assert server.wait(WAIT_TIMEOUT_S) == 1
     assert "the compiled modules are missing" in server.log

@@ -14,9 +14,9 @@ import pytest
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage
+from sipherd.cli.quick_commands import format_result_lines
 from tests.process.cluster_harness import Pair, start_both
 from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, wait_for
-from workers.cli.quick_commands import format_result_lines
 from workers.storage.setup import create_tables
 
 POLICY = """

@@ -15,8 +15,8 @@ import pytest
 
 from loadtests.machine.processes import signal_tree
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
+from sipherd.cli import quick_commands
 from tests.support.servers.process_harness import SETTINGS, SHORT_TIMEOUT_SETTINGS, Server, ask_pid, is_alive, wait_for
-from workers.cli import quick_commands
 from workers.control.health import check_health
 from workers.supervisor.signals import SupervisorPoller
 from workers.supervisor.system import RealSystemCalls

@@ -11,9 +11,9 @@ import ssl
 import pytest
 
 from loadtests.machine.ports import find_free_port
+from sipherd.cli.command_line import run_command
 from tests.support.servers.process_harness import Server, wait_for
 from tests.support.streams.pki import certificate
-from workers.cli.command_line import run_command
 from workers.control.client import send_command
 from workers.control.commands import commands_by_topic
 from workers.control.commands.declaration import get_declaration

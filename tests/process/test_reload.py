@@ -92,7 +92,7 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
 
 
 def run_reload_command(server: Server) -> tuple[int, str, str]:
-    argv = [sys.executable, "-m", "workers", "reload", "-c", str(server.config_path)]
+    argv = [sys.executable, "-m", "sipherd", "reload", "-c", str(server.config_path)]
     ran = subprocess.run(argv, cwd=SOURCES, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     return ran.returncode, ran.stdout, ran.stderr
 

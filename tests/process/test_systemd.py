@@ -138,7 +138,7 @@ def restart(server: Server, manager: Manager) -> None:
 def test_configuration_error_prevents_automatic_restart(tmp_path):
     wrong = tmp_path / "wrong.toml"
     wrong.write_text("[listen]\nudp = 'nowhere'\n")
-    command = [sys.executable, "-m", "workers", "run", "-c", str(wrong)]
+    command = [sys.executable, "-m", "sipherd", "run", "-c", str(wrong)]
     ended = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, check=False)
     (line,) = re.findall("^RestartPreventExitStatus=(.*)$", UNIT.read_text(), re.MULTILINE)
     assert "nowhere" in ended.stderr

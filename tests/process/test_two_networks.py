@@ -58,7 +58,7 @@ def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
 def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     """Two networks with a running server between them."""
     (tmp_path / "s.toml").write_text(SETTINGS)
-    command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
+    command = [sys.executable, "-m", "sipherd", "run", "-c", str(tmp_path / "s.toml")]
     try:
         with TwoNetworks() as two_networks, (tmp_path / "log").open("wb") as log:
             server = subprocess.Popen(

@@ -190,7 +190,7 @@ def edits_for_extra_role(target: str) -> dict[str, tuple[str, str]]:
     """Return the edits for a version with an extra process role and more counters."""
     point = '"workers.timekeeper.process", shutdown_grace_s=grace_s),\n'
     return {
-        "cli/process_roles": (point, f'{point}        ChildProcessSpec("further", {target}),\n'),
+        "process_roles": (point, f'{point}        ChildProcessSpec("further", {target}),\n'),
         "tables/inherited": ("measures.SHM_COLUMNS_FOR_ALL_METRICS -", "measures.SHM_COLUMNS_FOR_ALL_METRICS + 9 -"),
     }
 

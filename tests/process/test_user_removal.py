@@ -62,7 +62,7 @@ def attempts(server: Server, password: str = "secret") -> tuple[int, int]:
 
 
 def run_user_command(server: Server, command: str, password: str = "", check: bool = True) -> None:
-    arguments = ["-m", "workers", "user", command, "alice@example.com", "-c", str(server.config_path)]
+    arguments = ["-m", "sipherd", "user", command, "alice@example.com", "-c", str(server.config_path)]
     subprocess.run([sys.executable, *arguments], cwd=SOURCES, input=password, text=True, check=check)
 
 
@@ -140,7 +140,7 @@ def write_password(interface: str, server: Server, url: str, password: str) -> N
     elif interface == "SQL":
         add_user(url, "alice", "example.com", "example.com", password)
     else:
-        arguments = ["-m", "workers", "db", "import", "-", "-c", str(server.config_path)]
+        arguments = ["-m", "sipherd", "db", "import", "-", "-c", str(server.config_path)]
         rows = f"username,password\nalice,{password}\n"
         subprocess.run([sys.executable, *arguments], cwd=SOURCES, input=rows, text=True, check=True)
 

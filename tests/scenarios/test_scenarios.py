@@ -16,11 +16,11 @@ from proxy.features.b2bua.attended_transfer import Consultation
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.flow import Flow, play
 from tests.support.calls.reference_cycles import leaked_cycle_types
 from tests.support.calls.world import World
 from tests.support.recorded import recorded_row
-from workers.testing.policy_kit import PolicyKit
 from workers.udp.counter_publisher import TRANSACTION_COUNTERS
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.encoding.layout import FLAG_HAS_SESSION_TIMER
 from proxy.features.topology_hiding.filter import TopologyHiding
@@ -30,7 +31,6 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 from tests.support.calls.flow import Flow
-from tests.support.calls.scripted_phone import ScriptedPhone
 
 SERVER_IP = b"192.0.2.100"
 

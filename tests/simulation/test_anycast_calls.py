@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Policy, Request
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
@@ -25,7 +26,6 @@ from proxy.shm.little_endian import get_u32
 from proxy.sip.message import Message, parse
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.flow import dialog_settings
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import DEFAULT_POLICY, Sent, World, address, policy_from
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")

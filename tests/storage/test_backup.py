@@ -22,10 +22,10 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
 from loadtests.nodes.storage_node import StorageNode
 from proxy.errors import SipherdError
+from sipherd.backup.archive import Access
+from sipherd.backup.databases import describe_other_databases
+from sipherd.cli.command_line import run_command
 from tests.storage.calling import POLICY, SETTINGS, Call
-from workers.backup.archive import Access
-from workers.backup.databases import describe_other_databases
-from workers.cli.command_line import run_command
 from workers.clusterer.keys import generate_key_pair
 from workers.settings.sections import Config
 from workers.storage import subscribers
@@ -199,7 +199,7 @@ def test_shipped_logrotate_rules_lose_no_cdr_and_reopen_the_log(node, sides, tmp
     for shipped, local in (
         ("/var/lib/sipherd", node.directory),
         ("/etc/sipherd/sipherd.toml", node.config_path),
-        ("/opt/sipherd/bin/sipherd", f"{sys.executable} -m workers"),
+        ("/opt/sipherd/bin/sipherd", f"{sys.executable} -m sipherd"),
         ("su sipherd sipherd", f"su {owner.user} {owner.group}"),
     ):
         text = text.replace(shipped, str(local))

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, text
 
+from sipherd.cli.cdr_replay import replay_files
 from tests.storage.conftest import only_on
 from tests.support.sizes import sized
 from tests.support.storage.cdr_storage import CDR_OPERATIONS, CdrStorage
-from workers.cli.cdr_replay import replay_files
 from workers.runtime import cdr_journal
 from workers.storage.database_clock import make_past_time_formatter
 

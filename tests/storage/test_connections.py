@@ -22,12 +22,12 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.reliability.outage import DatabaseOutageTest, run_server_then_verify_database
 from proxy.storage import schema
+from sipherd.testing.fake_worker import RecordingLog
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, StatementTimeout
 from workers.storage.setup import check_database, create_tables
 from workers.storage.subscribers import add_user
-from workers.testing.fake_worker import RecordingLog
 
 WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
 SELECT_ONE = text("SELECT 1")

@@ -19,8 +19,8 @@ from loadtests.nodes.servers import options_ping, wait_for, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
+from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
-from workers.cli.command_line import run_command
 from workers.settings.sections import Config
 from workers.storage.gateway_tables import describe_invalid_rows
 from workers.storage.setup import (

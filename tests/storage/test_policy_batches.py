@@ -18,6 +18,7 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.shm.process_table import ProcessTable
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
+from sipherd.testing.fake_worker import RecordingLog
 from workers.storage import database, driver_statements, policy_sql_pool
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.policy_sql_pool import (
@@ -26,7 +27,6 @@ from workers.storage.policy_sql_pool import (
     PolicySqlJob,
     PolicySqlPool,
 )
-from workers.testing.fake_worker import RecordingLog
 
 FAILED = QueryStatus.FAILED
 

@@ -11,12 +11,12 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import build_register
+from sipherd.testing.fake_worker import RecordingLog
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.gateway_tables import describe_invalid_rows
 from workers.storage.setup import create_tables
-from workers.testing.fake_worker import RecordingLog
 
 pytestmark = pytest.mark.compiled
 

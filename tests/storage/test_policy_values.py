@@ -13,12 +13,12 @@ from sqlalchemy import text
 from proxy.features.lookups.sql_query import decode_sql_query, encode_sql_query
 from proxy.features.lookups.typed_columns import decode_sql_value_with_type
 from proxy.storage.queries import QueryStatus
+from sipherd.testing.fake_worker import RecordingLog
 from workers.runtime.logs import Log
 from workers.storage import policy_sql
 from workers.storage.database import Database, SqlStatementRejected, StatementTimeout
 from workers.storage.policy_sql import PolicySqlSession, StatusAndRows
 from workers.storage.setup import check_database, create_tables
-from workers.testing.fake_worker import RecordingLog
 
 LOG = cast(Log, RecordingLog())
 

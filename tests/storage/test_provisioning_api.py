@@ -25,8 +25,8 @@ from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
+from sipherd.cli.command_line import run_command
 from tests.storage.conftest import by_default_on, only_on
-from workers.cli.command_line import run_command
 from workers.storage.setup import create_tables
 
 SECRET = "very secret"

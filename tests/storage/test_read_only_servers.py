@@ -15,12 +15,12 @@ from loadtests.databases.postgresql import PostgreSql
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
+from sipherd.testing.fake_worker import RecordingLog
 from tests.storage.conftest import only_on
 from workers.runtime.logs import Log
 from workers.settings.database_url import parse_database_url
 from workers.storage.database import Database
 from workers.storage.setup import filter_writable_database_urls, upgrade_tables
-from workers.testing.fake_worker import RecordingLog
 
 pytestmark = pytest.mark.compiled
 

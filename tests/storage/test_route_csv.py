@@ -11,10 +11,10 @@ from sqlalchemy import text
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from proxy.errors import SipherdError
+from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
 from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.user_settings import ask
-from workers.cli.command_line import run_command
 
 GATEWAYS = "INSERT INTO dr_gateways (gwid, address) VALUES ('north', '127.0.0.8'), ('south', '127.0.0.9')"
 OLD_RULES = (

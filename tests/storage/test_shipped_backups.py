@@ -9,9 +9,9 @@ import pytest
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.phones.phone import establish_call, hang_up
+from sipherd.cli.command_line import run_command
 from tests.support.sizes import IS_FULL_SIZE
 from tests.support.streams.pki import certificate
-from workers.cli.command_line import run_command
 from workers.clusterer.keys import generate_key_pair
 from workers.settings.file import load_config
 

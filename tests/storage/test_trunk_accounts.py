@@ -14,10 +14,10 @@ from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import wait_for
 from proxy.errors import SipherdError
+from sipherd.cli.command_line import run_command
 from tests.storage.conftest import by_default_on, only_on
 from tests.support.features.toll_fraud_agents import LANDLINE
 from tests.support.servers.trunks import ACME, BLOCK, CARRIER, DESK, MAIN, PBX, POLICY, TrunkNetwork
-from workers.cli.command_line import run_command
 
 BOLT = "+49305553000@example.com"
 WORKING, UNKNOWN = (200, 200), (407, 480)

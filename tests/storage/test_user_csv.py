@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
+from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
-from workers.cli.command_line import run_command
 from workers.provisioning.spreadsheet import CsvFileReader, write_csv
 from workers.storage.subscribers import ROWS_PER_STATEMENT
 

@@ -12,9 +12,9 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.servers import wait_for
 from proxy.errors import SipherdError
+from sipherd.cli.command_line import run_command
 from tests.storage.conftest import by_default_on, only_on
 from tests.support.servers.user_settings import PASSWORD, POLICY, ask
-from workers.cli.command_line import run_command
 
 ALICE, NUMBER = "alice@example.com", "+4989777777"
 

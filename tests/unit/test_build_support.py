@@ -94,6 +94,6 @@ def test_launcher_runs_with_the_python_of_its_installation(tmp_path, shebang, st
     python.symlink_to(sys.executable)
     text = (ROOT / "bin/sipherd").read_text().replace("#!python", shebang.format(python=python))
     cli = "import sys\ndef main(): print(sys.executable, *sys.argv[1:])"
-    write_files(tmp_path, {"sipherd": text, "workers/__init__.py": "", "workers/cli.py": cli})
+    write_files(tmp_path, {"sipherd": text, "workers/__init__.py": "", "sipherd/cli.py": cli})
     launcher.chmod(0o755)
     assert subprocess.check_output([*started_by, launcher, "check"], text=True, timeout=60) == f"{python} check\n"

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.core import proxy_core
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.code_paths import CODE_PATHS, FAILOVER_PATH, assert_path_is_followed
 from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.workers.child_fixtures import context, lines, log  # noqa: F401 - fixtures
@@ -22,7 +23,6 @@ from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader
 from workers.storage.setup import create_tables, run_in_db_transaction
-from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).resolve().parents[2]
 

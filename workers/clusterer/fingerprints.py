@@ -12,7 +12,7 @@ from typing import Final
 
 from pydantic import BaseModel
 
-from workers.settings.policy_code import PolicyCode
+from workers.policy.policy_code import PolicyCode
 from workers.settings.sections import Config
 
 POLICY: Final = "the policy"

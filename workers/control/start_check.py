@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError
 from proxy.shm.node_health import INVALID_FILES_KEY, publish_health_value
+from workers.policy.policy_script import compile_script
 from workers.settings.file import UnavailableAddressError, load_server_config
-from workers.settings.policy_script import compile_script
 
 if TYPE_CHECKING:
     from workers.control.child_processes import ForkedProcessRunner

@@ -24,9 +24,9 @@ from workers.control.node_warnings import (
     outdated_streams_warnings,
     rejected_reload_warnings,
 )
+from workers.policy.policy_script import run_script
 from workers.runtime.gateways import GatewayDefinitionSource
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
-from workers.settings.policy_script import run_script
 from workers.settings.stir_warnings import find_signing_certificate_warnings
 from workers.system.ssh_client import has_ssh_client
 

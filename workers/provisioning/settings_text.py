@@ -11,7 +11,7 @@ import orjson
 
 from proxy.errors import SipherdError
 from proxy.features.auth.user_settings import InvalidSettings, SettingProblem, SettingsSchema, SettingValues
-from workers.settings.policy_script import load_policy
+from workers.policy.policy_script import load_policy
 from workers.settings.sections import Config
 
 NO_SETTINGS_TEXT: Final = "the policy declares no settings: decorate a pydantic model with @sipherd.user_settings"

@@ -37,8 +37,8 @@ from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
+from workers.policy.policy_script import RoutingScript
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.policy_script import RoutingScript
 from workers.settings.routing_rules import apply_worker_limits, build_rate_limiter, build_script_tables
 from workers.settings.sections import Config
 from workers.settings.stir_rules import apply_stir_settings

@@ -7,8 +7,8 @@ import sys
 import traceback
 from typing import Final
 
+from workers.policy.policy_script import RoutingScript
 from workers.runtime.logs import Log
-from workers.settings.policy_script import RoutingScript
 
 _LEVEL_NAMES: Final = ((logging.ERROR, "error"), (logging.WARNING, "warning"), (logging.INFO, "info"))
 _MAX_TRACE_CHARACTERS: Final = 2_500

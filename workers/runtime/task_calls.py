@@ -12,8 +12,8 @@ from proxy.core.policy_errors import PolicyErrorCounter, policy_error_location, 
 from proxy.features.tasks.plain_data import PlainDataCodec
 from proxy.features.tasks.task import is_async_function
 from proxy.limits.bounds import MAX_TASK_DATA_BYTES
+from workers.policy.policy_script import RoutingScript
 from workers.runtime.task_resources import collect_resources
-from workers.settings.policy_script import RoutingScript
 
 _MAX_ERROR_CHARACTERS: Final = 500
 

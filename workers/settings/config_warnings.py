@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from workers.policy.policy_importer import find_unusable_libraries
+from workers.policy.policy_tables import unreplicated_table_warnings
 from workers.settings.cluster_rules import find_cluster_config_warnings
 from workers.settings.exposure import (
     foreign_address_warnings,
@@ -20,14 +22,12 @@ from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
 from workers.settings.node_secret import guessable_secret_warnings
-from workers.settings.policy_importer import find_unusable_libraries
-from workers.settings.policy_tables import unreplicated_table_warnings
 from workers.settings.service_warnings import find_service_warnings
 from workers.settings.stir_warnings import find_stir_config_warnings
 from workers.system.systemd_units import SystemdUnits
 
 if TYPE_CHECKING:
-    from workers.settings.policy_script import RoutingScript
+    from workers.policy.policy_script import RoutingScript
     from workers.settings.sections import Config
     from workers.settings.streams import TlsSettings
 
@@ -51,7 +51,7 @@ def find_config_warnings(config: Config, now: float) -> Iterator[str]:
 
 def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]:
     """Yield the warnings that need the loaded policy."""
-    from workers.settings.script_lint import script_config_warnings  # imports the whole policy API
+    from workers.policy.lint.errors import script_config_warnings  # imports the whole policy API
 
     yield from script_config_warnings(script, config.routing.script, config)
     yield from _import_warnings(config, script)

@@ -1,7 +1,7 @@
 """Annotations that a setting's declaration carries besides its type and default.
 
 Each setting is declared once, as a documented field of a section class. The rest is derived from
-that: validation, what a reload applies, and the manual (docs/tables.py).
+that: validation, what a reload applies, and the manual (docgen/tables.py).
 """
 
 from __future__ import annotations

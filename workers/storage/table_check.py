@@ -13,9 +13,9 @@ from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_indicator
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind
+from workers.policy.policy_code import PolicyCode
+from workers.policy.policy_tables import find_policy_tables
 from workers.runtime.child import ChildProcessContext
-from workers.settings.policy_code import PolicyCode
-from workers.settings.policy_tables import find_policy_tables
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_set import DatabaseSet

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, SipherdError
 from proxy.limits import counters
+from workers.policy.policy_script import compile_script, run_script
 from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.file import load_server_config
-from workers.settings.policy_script import compile_script, run_script
 from workers.settings.reloadable import changed_settings, restart_only_settings, restart_required_errors
 from workers.supervisor.slots import ChildProcessSlot
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
@@ -248,7 +248,7 @@ def load_config_revision(running_config: Config) -> ConfigRevision:
     file = config.routing.script
     code = compile_script(file)
     script = run_script(code, file)
-    from workers.settings.policy_check import reject_lint_errors  # only needed in the validation process
+    from workers.policy.policy_check import reject_lint_errors  # only needed in the validation process
 
     reject_lint_errors(code, script, config)
     script.run_self_test()

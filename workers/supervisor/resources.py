@@ -20,6 +20,7 @@ from proxy.limits import counters
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.address import Address
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessContext, set_process_title
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME, SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings, LogPipe, LogSink
@@ -27,7 +28,6 @@ from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.runtime.task_channel import open_descriptor_queue
 from workers.settings.node_secret import discard_legacy_secret
-from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals

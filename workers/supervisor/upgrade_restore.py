@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.node_secret import keep_legacy_secret
-from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint

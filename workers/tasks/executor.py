@@ -12,10 +12,10 @@ from typing import Final
 
 from proxy.features.tasks.client import describe_timeout
 from proxy.features.tasks.task import is_async_function
+from workers.policy.policy_script import RoutingScript
 from workers.runtime.logs import Log
 from workers.runtime.task_calls import Outcome, OutcomeEncoder
 from workers.runtime.task_channel import Message, TaskChannel, TaskSpec
-from workers.settings.policy_script import RoutingScript
 from workers.tasks.backlog import CallBacklog
 
 _STUCK_AFTER_S: Final = 1.0  # from a call's timeout until it counts as stuck

@@ -18,9 +18,9 @@ from functools import partial
 from importlib import import_module
 from typing import Final
 
+from workers.policy.policy_importer import add_library_directory
 from workers.runtime.child import BOOT_DEADLINE_S, set_process_title
 from workers.runtime.task_channel import TaskManagerContext, TaskSpec, open_descriptor_queue, receive_connection_request
-from workers.settings.policy_importer import add_library_directory
 from workers.system.descriptors import raise_open_file_limit
 from workers.tasks.server import DUMP_STACK_SIGNAL, HEARTBEAT_EXITING, run_task_process
 from workers.tasks.shutdown import MAX_SHUTDOWN_S

@@ -21,12 +21,12 @@ from typing import Final
 from proxy.errors import ConfigError
 from proxy.features.tasks.task import bind_task
 from proxy.shm.task_statistics import TaskStatisticsRow
+from workers.policy.policy_script import RoutingScript, run_script
 from workers.runtime.child import ExitCode, set_process_title
 from workers.runtime.logs import Log
 from workers.runtime.python_logging import redirect_python_logging
 from workers.runtime.task_calls import start_nested_call
 from workers.runtime.task_channel import READY, RETIRING, Message, TaskChannel, TaskManagerContext, TaskSpec
-from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import memory, priority
 from workers.tasks.executor import TaskExecutor
 from workers.tasks.shutdown import shut_down

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Final
 
+from workers.policy.policy_script import RoutingScript
 from workers.runtime.logs import Log
 from workers.runtime.task_calls import close_resources
-from workers.settings.policy_script import RoutingScript
 
 _STEP_TIMEOUT_S: Final = 3  # so that one step that hangs does not prevent the others
 MAX_SHUTDOWN_S: Final = 20.0

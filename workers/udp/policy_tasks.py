@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from proxy.errors import ConfigError
 from proxy.features.tasks.client import TaskClient
 from proxy.features.tasks.task import bind_task
+from workers.policy.policy_script import RoutingScript
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.task_channel import TaskSpec, request_connection
-from workers.settings.policy_script import RoutingScript
 from workers.udp.task_link import TaskLink
 
 if TYPE_CHECKING:

@@ -51,13 +51,13 @@ from proxy.storage.modes import MIRRORED_TO_DB_MODES, SQL_ONLY, SYNCHRONOUS_WRIT
 from proxy.storage.rejected_writes import RejectedWritesCache
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
+from workers.policy.policy_script import RoutingScript, run_script
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import enable_dialog_tracking
 from workers.runtime.features import install_fixed_features
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
-from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import allocator, memory, priority
 from workers.system.clocks import wall_ms
 from workers.system.memory import MemoryTrimmer
@@ -494,7 +494,7 @@ def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
     script = run_script(process_context.policy_bytecode, file)
     has_predecessor = process_context.predecessor_last_heartbeat_at or process_context.listener_ids_by_draining_worker
     if process_context.is_first_process_of_role and not has_predecessor:
-        from workers.settings.policy_check import check_compiled_policy
+        from workers.policy.policy_check import check_compiled_policy
 
         check_compiled_policy(process_context.policy_bytecode, script, process_context.config)
     return script

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from proxy.features.auth.required_tables import DatabaseReadinessGate
+from workers.policy.policy_script import RoutingScript
 from workers.settings.certain_mistakes import is_bundled_policy
-from workers.settings.policy_script import RoutingScript
 from workers.settings.sections import Config
 
 

@@ -25,8 +25,8 @@ from workers.udp.overload import build_overload_rules
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
+    from workers.policy.policy_script import RoutingScript
     from workers.runtime.child import ChildProcessContext
-    from workers.settings.policy_script import RoutingScript
     from workers.udp.event_loop import WorkerEventLoop
 
 

@@ -14,6 +14,7 @@ from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes.asterisk import Asterisk
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, wait_for
+from loadtests.phones.baresip import Baresip
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.asterisk import configuration
 from loadtests.reliability.asterisk.configuration import ACCOUNT, EXTENSIONS, PASSWORD, PORT_BY_TRANSPORT, SetUp
@@ -21,7 +22,6 @@ from loadtests.reliability.asterisk.desk_phone import DeskPhone
 from loadtests.reliability.ledger.pair import ActiveStandbyPair, HighAvailabilityNode
 from loadtests.reliability.ledger.setup import NODE_IPS
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP
-from tests.support.baresip_runner import Baresip
 from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.storage.subscribers import build_password_update, write_users
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from loadtests.nodes.servers import DOMAIN, wait_for, wait_until
+from loadtests.phones.baresip import tone_share
 from loadtests.phones.phone import WAIT_TIMEOUT_S
 from loadtests.phones.simple_agent import format_refer_to, format_replaces
 from loadtests.reliability.asterisk.configuration import ACCOUNT, DID, EXTENSIONS, FORWARDED_DID, LANDLINE
@@ -22,7 +23,6 @@ from loadtests.reliability.asterisk.steps import (
     hang_up,
 )
 from loadtests.reliability.ledger.agent import Leg
-from tests.support.baresip_runner import tone_share
 
 Scenario = Callable[[Deployment], None]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from loadtests.nodes.servers import DOMAIN, wait_until
+from loadtests.phones.baresip import Baresip
 from loadtests.phones.phone import WAIT_TIMEOUT_S
 from loadtests.reliability.asterisk.deployment import Deployment
 from loadtests.reliability.asterisk.desk_phone import DeskPhone
 from loadtests.reliability.ledger.agent import Leg
-from tests.support.baresip_runner import Baresip
 
 
 def dial(caller: Baresip, number: str) -> None:

@@ -62,7 +62,7 @@ class HighAvailabilityNode(Sipherd):
         if self.source_root == PROJECT_ROOT:
             create_tables(self.database_url)
         else:  # an older version has its own schema
-            command = [sys.executable, "-m", "workers", "db", "create", "-c", str(self.config_path)]
+            command = [sys.executable, "-m", "sipherd", "db", "create", "-c", str(self.config_path)]
             subprocess.run(command, cwd=self.source_root, stdout=subprocess.DEVNULL, check=True)
 
     def erase_disk(self) -> None:
@@ -122,7 +122,7 @@ class HighAvailabilityNode(Sipherd):
         }
         for name, text in texts.items():
             local_text = text.replace("/run/sipherd-health", f"{directory}/health")
-            program = f"{sys.executable} -m workers"
+            program = f"{sys.executable} -m sipherd"
             (directory / name).write_text(local_text.replace("/opt/sipherd/bin/sipherd", program))
         for stale_file in (*directory.glob("*.pid"), directory / "health"):
             stale_file.unlink(missing_ok=True)

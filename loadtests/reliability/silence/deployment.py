@@ -73,7 +73,7 @@ class AnchoringPair(ActiveStandbyPair):
                 (node.directory / "routing.py").write_text(policy)
             node.config_path.write_text(text)
             if self._reset == "ack":
-                command = [sys.executable, "-m", "workers", "reset-helper", "-c", str(node.config_path)]
+                command = [sys.executable, "-m", "sipherd", "reset-helper", "-c", str(node.config_path)]
                 command = node.network.command_in_namespace(node.node_number, command)
                 self._helpers.callback(self._helpers.enter_context(subprocess.Popen(command)).kill)
 

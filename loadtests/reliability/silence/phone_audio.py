@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 from loadtests.machine.namespaces import run_ip_command
 from loadtests.nodes.servers import wait_until
+from loadtests.phones.baresip import Baresip, tone_share, write_tone
 from loadtests.reliability.browsers.office import install_pjsip, is_tone, start_softphone
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
@@ -34,7 +35,6 @@ from loadtests.reliability.ledger.pair import ROUTER_IP
 from loadtests.reliability.ledger.traffic import PHONES_IP, SUBSCRIBER_PREFIX, VIRTUAL_IP, Call
 from loadtests.reliability.silence.deployment import AnchoringPair, LongCalls, add_deployment_options, deploy
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from tests.support.baresip_runner import Baresip, tone_share, write_tone
 
 _TONE_HZ: Final = 1_000
 _TONE_FRAME: Final = bytes([0xFF, 0xA7, 0x9F, 0xA7, 0xFF, 0x27, 0x1F, 0x27]) * 20  # in PCMU

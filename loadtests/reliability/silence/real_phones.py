@@ -22,6 +22,7 @@ from typing import Final
 
 from loadtests.machine.namespaces import run_ip_command
 from loadtests.nodes.servers import wait_until
+from loadtests.phones.baresip import Baresip
 from loadtests.reliability.browsers.chromium import Chromium
 from loadtests.reliability.browsers.office import install_clients, open_web_client, start_softphone
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
@@ -31,7 +32,6 @@ from loadtests.reliability.ledger.pair import ROUTER_IP
 from loadtests.reliability.ledger.traffic import PHONES_IP, SUBSCRIBER_PREFIX, VIRTUAL_IP, Call
 from loadtests.reliability.silence.deployment import AnchoringPair, LongCalls, add_deployment_options, deploy
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from tests.support.baresip_runner import Baresip
 
 _TONE_HZ, _SETUP_TIMEOUT_S = 440, 30.0
 _FIGURES: Final = ("reset_s", "registered_s", "silence_s")

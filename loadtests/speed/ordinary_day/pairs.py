@@ -63,7 +63,7 @@ class PairProvider(SipherdProvider):
         # No virtual IP would follow it if it took over from a peer that is short of CPU time.
         self.standby.ctl("cluster_maintenance", status=1)
         for directory in (self.directory, self.standby.directory):
-            command = [sys.executable, "-m", "workers", "health", "--watch", "-c", directory / "sipherd.toml"]
+            command = [sys.executable, "-m", "sipherd", "health", "--watch", "-c", directory / "sipherd.toml"]
             reporter = subprocess.Popen(command, cwd=self._source_root, stdout=subprocess.DEVNULL)
             cleanup.enter_context(reporter)
             cleanup.callback(reporter.kill)

@@ -1,4 +1,4 @@
-"""The fields of a CDR. docs/generate.py writes the table in docs/billing.md from them."""
+"""The fields of a CDR. docgen writes the table in docs/billing.md from them."""
 
 from typing import Any, NotRequired, TypedDict
 

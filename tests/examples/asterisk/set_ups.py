@@ -4,8 +4,8 @@ from itertools import count
 
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from loadtests.reliability.asterisk.configuration import ACCOUNT, EXTENSIONS, read_files
+from sipherd.testing.policy_kit import PolicyKit, build_via_line
 from tests.support.features.fake_media_relay import sdp
-from workers.testing.policy_kit import PolicyKit, build_via_line
 
 SERVER, PBX1, PBX2 = "192.0.2.100:5060", "192.0.2.31:5060", "192.0.2.32:5060"
 PASSWORD = "secret"

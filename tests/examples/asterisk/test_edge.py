@@ -10,6 +10,7 @@ from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
+from sipherd.testing.fake_worker import Sent, address
 from tests.examples.asterisk.set_ups import (
     PBX1,
     PBX2,
@@ -22,7 +23,6 @@ from tests.examples.asterisk.set_ups import (
     phone_of,
     send,
 )
-from workers.testing.fake_worker import Sent, address
 
 PUSH = ";pn-provider=fcm;pn-param=project;pn-prid=device-token"
 CREDENTIALS = 'Digest username="101", realm="asterisk", nonce="1", uri="sip:example.com", response="0123"'

@@ -14,12 +14,12 @@ from loadtests.nodes.tutorial import add_anchoring, tutorial_config, tutorial_po
 from loadtests.nodes.warm_start import PreloadedServer
 from proxy.sip.message import parse
 from proxy.sip.patching import build_ack, build_response
+from sipherd.testing.configured import respond_as_media_relay
+from sipherd.testing.policy_kit import credentials, is_digest_challenge
 from tests.support.servers.process_harness import SOURCES, WAIT_TIMEOUT_S
 from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
-from workers.testing.configured import respond_as_media_relay
-from workers.testing.policy_kit import credentials, is_digest_challenge
 
 ALICE, BOB, OFFLINE = "+4930555100", "+4930555101", "+4930555102"
 PHONE_HOSTS = {ALICE: "127.0.8.1", BOB: "127.0.8.2"}

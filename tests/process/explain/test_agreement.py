@@ -5,6 +5,10 @@ import re
 
 import pytest
 
+from sipherd.explain.calls import build_call
+from sipherd.explain.sandbox import open_sandbox
+from sipherd.explain.simulation import simulate_call
+from sipherd.explain.snapshot import take_snapshot
 from tests.process.explain.nodes import (
     ALICE,
     BOB,
@@ -17,10 +21,6 @@ from tests.process.explain.nodes import (
     shipped_set_ups,
 )
 from tests.support.sizes import sized
-from workers.explain.calls import build_call
-from workers.explain.sandbox import open_sandbox
-from workers.explain.simulation import simulate_call
-from workers.explain.snapshot import take_snapshot
 
 SET_UPS = shipped_set_ups()
 NAMES = [*dict.fromkeys(["provider", "least_cost", "routing", *SET_UPS])][: sized(3, full=len(SET_UPS))]

@@ -15,12 +15,12 @@ from proxy.errors import SipherdError
 from proxy.gateways.health import set_gateway_health, suspend_gateway
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import GatewayTable
+from sipherd.cli.command_line import run_command
+from sipherd.explain import watchdog
+from sipherd.explain.calls import Call
+from sipherd.testing.fake_worker import address
 from tests.process.explain.nodes import ALICE, BOB, OFFLINE, PHONE_HOSTS, Node, shipped_set_ups
-from workers.cli.command_line import run_command
-from workers.explain import watchdog
-from workers.explain.calls import Call
 from workers.system.clocks import wall_ms
-from workers.testing.fake_worker import address
 
 MORE_SETTINGS = """
 [lookups]

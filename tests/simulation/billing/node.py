@@ -22,16 +22,16 @@ from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.little_endian import get_u32
+from sipherd.testing.configured import LazyKeyValueTables, fake_worker_options
+from sipherd.testing.fake_gateways import FakeGateways
+from sipherd.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
+from sipherd.testing.policy_kit import FakeUsers, enable_authentication
+from sipherd.testing.tables import without_descriptor
 from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_listeners
 from tests.support.cluster.simulated_users import install_simulated_users
-from workers.settings.policy_script import RoutingScript, load_policy
+from workers.policy.policy_script import RoutingScript, load_policy
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.testing.configured import LazyKeyValueTables, fake_worker_options
-from workers.testing.fake_gateways import FakeGateways
-from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
-from workers.testing.policy_kit import FakeUsers, enable_authentication
-from workers.testing.tables import without_descriptor
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
 ALICE, BOB, EVE = (f"{SUBSCRIBER_PREFIX}0{number}" for number in (1, 2, 3))

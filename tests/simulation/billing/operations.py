@@ -14,11 +14,11 @@ from sqlalchemy import create_engine, text
 
 from proxy.dialog.billing.clock_steps import SteadyClock
 from proxy.shm.dialog_table import DialogTable
+from sipherd.backup.table_dump import dump_table, load_table
 from tests.simulation.billing.node import Node
 from tests.simulation.billing.simulation import Scenario, Simulation
 from tests.support.storage.cdr_storage import CDR_OPERATIONS, CdrStorage
 from tests.support.storage.sqlite_database import empty_database
-from workers.backup.table_dump import dump_table, load_table
 from workers.settings.sections import Config
 from workers.tables.file_specs import TableSetupContext
 from workers.tables.persistent import open_and_resize_table

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 
 EXTERNAL_URI = "sip:4930123@198.51.100.7"
 

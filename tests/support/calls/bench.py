@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.core.async_operations import AsyncOperation, RunningAsyncOperations
 from proxy.core.forwarding import ForwardingState
@@ -22,9 +23,8 @@ from proxy.limits.overload import (
 )
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.message import Message, parse
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World, address
-from workers.testing.policy_kit import PolicyKit
 
 CALLER = address("192.0.2.1:5060")
 

@@ -62,6 +62,7 @@ from dataclasses import fields
 from functools import partial
 from pathlib import Path
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, decode_dialog_record
@@ -80,13 +81,12 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message
+from sipherd.testing.fake_worker import START_UNIX_TIME_MS
+from sipherd.testing.tables import without_descriptor
 from tests.support.calls import policies
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.settings import storage as settings
-from workers.testing.fake_worker import START_UNIX_TIME_MS
-from workers.testing.tables import without_descriptor
 
 COOKIE = re.compile(rb";k=([0-9a-f]+)")
 DID = re.compile(rb";did=([0-9a-f.]+)")

@@ -35,9 +35,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from proxy.features.auth.trunk_values import split_list
+from sipherd.testing import CALLER, PolicyKit
+from sipherd.testing.fake_worker import Sent
 from tests.support.calls.flow import run_command
-from workers.policy_kit import CALLER, PolicyKit
-from workers.testing.fake_worker import Sent
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "conf" / "examples"
 SIGNATURE = re.compile(r"(;did=|;k=|;tag=|nonce=\")[0-9a-f.-]{8,}")

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from proxy.api.request import Policy
-from workers.settings.policy_script import RoutingScript, load_policy
-from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, Sent, address
+from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, Sent, address
+from workers.policy.policy_script import RoutingScript, load_policy
 
 __all__ = ["SIGNING_SECRET", "START_UNIX_TIME_MS", "Sent", "World", "address", "policy_from"]
 

@@ -34,6 +34,7 @@ from workers.clusterer.process import ClustererProcess
 from workers.control.election import PRIORITY_IF_NOT_SERVING
 from workers.control.health import HealthCheckResult, HealthStatus, apply_lease
 from workers.notifier import process as notifier
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, SharedLogLevels
@@ -41,7 +42,6 @@ from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.file import load_config
-from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.storage.process import StorageProcess
 from workers.tables.shared_files import SharedTables, open_shared_tables

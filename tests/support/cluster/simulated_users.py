@@ -6,7 +6,7 @@ from loadtests.reliability.ledger.agent import DOMAIN
 from loadtests.reliability.ledger.traffic import SUBSCRIBER_PREFIX, settings_of_user
 from proxy.core.context import WorkerContext
 from proxy.features.auth.directory import UserDirectory
-from workers.testing.fake_users import FakeUsers
+from sipherd.testing.fake_users import FakeUsers
 
 
 class _EveryNumber(dict):

@@ -8,7 +8,7 @@ from itertools import takewhile
 from pathlib import Path
 from textwrap import wrap
 
-from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
+from sipherd.converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text
 
 BOILERPLATE = (  # boilerplate present in every conversion

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from converter.conversion import ConversionResult, convert_script
+from sipherd.converter.conversion import ConversionResult, convert_script
+from workers.policy.lint.errors import lint_script
+from workers.policy.policy_script import compile_script, run_script
 from workers.settings.file import load_server_config
-from workers.settings.policy_script import compile_script, run_script
-from workers.settings.script_lint import lint_script
 
 ROUTE = "route{{\n{}\n}}\n"
 

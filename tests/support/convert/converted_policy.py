@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text, lint_errors
-from workers.policy_kit import PolicyKit
 
 USERS = {"alice": "secret"}
 GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}

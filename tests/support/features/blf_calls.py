@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from workers.testing.policy_kit import credentials
+from sipherd.testing.policy_kit import credentials
 
 
 def ring(harness, caller, callee, seconds=1.0):

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any, ClassVar
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.blf.call_index import TenantCallIndex
 from proxy.features.blf.notify import NotifySender
 from proxy.features.uac.dialog_requests import InDialogSender
@@ -19,10 +20,9 @@ from proxy.sip.message import Message
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.tables import without_descriptor
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
-from workers.testing.tables import without_descriptor
 
 STATE = re.compile(rb"<state>(\w+)</state>")
 PRESENCE = re.compile(r"<basic>(\w+)</basic>|<note>([^<]+)</note>")

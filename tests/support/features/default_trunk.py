@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 
 NORTH, SOUTH, WEST = (f"203.0.113.{host}:5060" for host in (50, 51, 52))
 POLICY: Final = """

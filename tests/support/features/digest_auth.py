@@ -17,9 +17,9 @@ from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.digest_algorithms import MD5, SHA_256
 from proxy.sip.message import Message
+from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS
+from sipherd.testing.tables import without_descriptor
 from tests.support.calls.world import World, address
-from workers.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS
-from workers.testing.tables import without_descriptor
 
 PHONE = address("203.0.113.7:5060")
 ATTACKER = address("198.51.100.66:5060")

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 from proxy.features.media.hooks import install_media_anchoring
@@ -15,10 +16,9 @@ from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.tables import without_descriptor
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
-from workers.testing.tables import without_descriptor
 
 PORT = re.compile(rb"m=(?:audio|image) (\d+)")
 INACTIVE = b"a=inactive"

@@ -8,8 +8,8 @@ from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.sip.digest_client import parse_challenge
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO
 from proxy.sip.headers import parse_contacts
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 
 TRUNK = {
     "trunk": {

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.features.uac.dialog_requests import InDialogSender
 from tests.support.calls.flow import CollectingSweep
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.fake_media_relay import MediaProxy, port_in, sdp
 
 SDP_CONTENT_TYPE = "Content-Type: application/sdp"

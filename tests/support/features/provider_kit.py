@@ -9,9 +9,9 @@ from urllib.parse import quote
 from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.decoded import decode_dialog_record
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.streams.pki import certificate
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
 
 ALICE, BOB, CAROL, OFFLINE, EVE = (f"+4930555{number}" for number in (100, 101, 102, 103, 200))
 DOMAINS = {ALICE: "example.com", BOB: "example.com", CAROL: "example.com", OFFLINE: "example.com", EVE: "example.net"}

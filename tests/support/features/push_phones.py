@@ -16,9 +16,9 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import Address, address_with_transport
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
-from workers.testing.tables import without_descriptor
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
+from sipherd.testing.tables import without_descriptor
 
 POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
 TOKEN = ";pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid=00fc13ad"

@@ -16,8 +16,8 @@ from loadtests.machine.shaken_pki import (
     pyjwt_key,
 )
 from proxy.dialog.billing.call_detail import build_cdr
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 
 ROOT = issue_ca_certificate("Root")
 INTERMEDIATE = issue_ca_certificate("Intermediate", ROOT)

@@ -15,10 +15,10 @@ from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher
 from proxy.features.gateways.failover import Gateways
 from proxy.shm.shared_cluster_state import SharedClusterState
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
+from sipherd.testing.tables import without_descriptor
 from tests.support.features.gateway_calls import TRUNK, requests
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
-from workers.testing.tables import without_descriptor
 
 POLICY = """
 import sipherd

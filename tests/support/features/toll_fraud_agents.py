@@ -17,8 +17,8 @@ from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.sip.message import Message, parse
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).parents[3]
 PASSWORD = "secret"

@@ -8,9 +8,9 @@ from hashlib import sha256
 from urllib.parse import quote
 
 from loadtests.machine.ports import FIRST_PORT
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import address
 from tests.support.media.offer_answer import ANSWERS_TO, OfferAnswerChecker, Stream, browser_violations, streams_of
 

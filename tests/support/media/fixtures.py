@@ -9,8 +9,8 @@ import pytest
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
 from proxy.sip.message import parse
+from sipherd.testing.fake_worker import FakeWorker
 from tests.support.media.offer_answer import OfferAnswerChecker
-from workers.testing.fake_worker import FakeWorker
 
 
 @pytest.fixture

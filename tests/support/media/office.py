@@ -18,13 +18,13 @@ from proxy.features.media_moves.mover import MediaMover, MoveSettings, encode_ch
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.gateway_table import GatewayTable
+from sipherd.testing.tables import without_descriptor
 from tests.support.calls.flow import CollectingSweep
 from tests.support.calls.world import World
 from tests.support.media.endpoint import Endpoint, Session
 from tests.support.media.offer_answer import streams_of
 from workers.settings.media import MediaSettings
 from workers.settings.storage import DialogSettings
-from workers.testing.tables import without_descriptor
 
 _serial = count()
 RELAY_NAMES = ("first", "second", "third")

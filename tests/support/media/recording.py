@@ -20,6 +20,7 @@ from xml.etree import ElementTree
 import orjson
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.public.request import to_public_request
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.layout import FLAG_RECORDED
@@ -29,14 +30,13 @@ from proxy.features.recording.recordings import Recordings
 from proxy.features.uac.resumption import resume_answered_calls
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.fake_gateways import FakeGateways
 from tests.support.calls.world import address
 from tests.support.media.endpoint import SDP_TYPE, SUITE, Session
 from tests.support.media.offer_answer import OfferAnswerChecker, streams_of
 from tests.support.media.office import Office
 from tests.support.media.srtp import SrtpStream
 from tests.support.workers.child_fixtures import is_readable
-from workers.testing.fake_gateways import FakeGateways
 
 _TIMEOUT_S = 5
 _SLOT_MS = 200  # the parties send this often

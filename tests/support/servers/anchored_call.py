@@ -7,8 +7,8 @@ from contextlib import ExitStack, suppress
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone
+from loadtests.phones.rtp_endpoint import RtpEndpoint, establish_media_call
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
-from tests.support.servers.rtp import RtpEndpoint, establish_media_call
 from tests.support.servers.transfers import answer_reinvite, refer, update_remote_media
 
 POLICY = """

@@ -16,10 +16,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
-from workers.cli.process_roles import build_child_process_specs
-from workers.cli.start import run_supervisor
+from workers.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessContext
 from workers.settings.file import load_config
+from workers.start import run_supervisor
 from workers.udp import process as udp_worker
 
 HEARTBEAT_MS = 100

@@ -37,7 +37,7 @@ def _run_command(
     server: Sipherd, *arguments: str, timeout: float = 120, stdin_text: str = ""
 ) -> subprocess.CompletedProcess[str]:
     if shared_fork_server().can_enter(network := _thread_network()):
-        return shared_fork_server().run(["-m", "workers", *arguments], timeout, stdin_text, network)
+        return shared_fork_server().run(["-m", "sipherd", *arguments], timeout, stdin_text, network)
     return _run_interpreter(server, *arguments, timeout=timeout, stdin_text=stdin_text)
 
 

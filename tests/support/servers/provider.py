@@ -31,9 +31,9 @@ PROGRAMS = {
     f'{sys.executable} {Path(__file__).with_name("rewrite_export.py")} "$there/" "$ROOT/" "${{1}}0" "${{ROOT##*/}}0"',
     "sipherd": '[[ $2 != init && $2 != join ]] || set -- "$@" --keepalived "$ETC/keepalived/keepalived.conf"\n'
     'set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
-    f'[[ $1 == setup ]] || PYTHONPATH={SOURCES} exec {sys.executable} -m workers "$@"\n'
+    f'[[ $1 == setup ]] || PYTHONPATH={SOURCES} exec {sys.executable} -m sipherd "$@"\n'
     # without systemd, `setup` leaves the services out
-    f'PYTHONPATH={SOURCES} {sys.executable} -m workers "$@" && systemctl restart sipherd',
+    f'PYTHONPATH={SOURCES} {sys.executable} -m sipherd "$@" && systemctl restart sipherd',
     "systemctl": '[[ "$* " == *" sipherd "* ]] || exit 0\n'
     "[[ ! -e $ROOT/log ]] || sipherd stop &>/dev/null\n"
     'touch "$ROOT/log"; runs() { grep -c " running " "$ROOT/log"; }; before=$(runs)\n'

@@ -8,8 +8,8 @@ from loadtests.nodes.cdr_file import read_cdr_file
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
+from loadtests.phones.rtp_endpoint import RtpEndpoint
 from loadtests.phones.wire import Dialog, ReceivedSipMessage
-from tests.support.servers.rtp import RtpEndpoint
 from workers.control.commands.b2b import SESSION_STATE_BRIDGED
 
 

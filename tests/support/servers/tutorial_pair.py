@@ -35,7 +35,7 @@ CARRIERS = {"north": "203.0.113.1", "south": "203.0.113.2", "west": "203.0.113.3
 SSH_SCRIPT = """#!/bin/sh
 node=${{1##*.10}}
 [ -e {directory}/$node/sipherd.toml ] || {{ echo "ssh: connect to host $1: No route to host" >&2; exit 255; }}
-cd {sources} && exec ip netns exec {prefix}-$node {python} -m workers $3 $4 -c {directory}/$node/sipherd.toml
+cd {sources} && exec ip netns exec {prefix}-$node {python} -m sipherd $3 $4 -c {directory}/$node/sipherd.toml
 """
 
 

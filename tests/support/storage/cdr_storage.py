@@ -11,7 +11,7 @@ import orjson
 from sqlalchemy import Engine, text
 
 from proxy.storage import schema
-from workers.cli.cdr_replay import replay_files
+from sipherd.cli.cdr_replay import replay_files
 from workers.runtime import cdr_journal
 from workers.storage.cdr_tables import CdrCopier
 from workers.timekeeper.cdr_file import CdrFile

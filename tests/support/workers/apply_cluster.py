@@ -8,13 +8,13 @@ from pathlib import Path
 from unittest.mock import patch
 
 from proxy.errors import SipherdError
-from workers.cli.script_output import ChangeReport
-from workers.cluster_admin.agent import NodeAgent
-from workers.cluster_admin.apply import ApplyRun, Node, apply_to_cluster
-from workers.cluster_admin.file_sets import read_ignore_patterns
-from workers.cluster_admin.history import store_first_version
-from workers.cluster_admin.messages import Request, Response
-from workers.cluster_admin.plan import ApplyOptions, SharingRules
+from sipherd.cli.script_output import ChangeReport
+from sipherd.cluster_admin.agent import NodeAgent
+from sipherd.cluster_admin.apply import ApplyRun, Node, apply_to_cluster
+from sipherd.cluster_admin.file_sets import read_ignore_patterns
+from sipherd.cluster_admin.history import store_first_version
+from sipherd.cluster_admin.messages import Request, Response
+from sipherd.cluster_admin.plan import ApplyOptions, SharingRules
 
 CONFIG = """[node]
 id = "file:node.id"
@@ -168,7 +168,7 @@ class SimulatedCluster:
         """Like `apply` on node 1, but with the part of the command that reads the configuration."""
         self.report = ChangeReport(as_json=True)
         with patch.multiple(
-            "workers.cluster_admin.apply",
+            "sipherd.cluster_admin.apply",
             NodeAgent=lambda _: _Session(self.nodes[1]),
             SshAgent=lambda _, host, *__: _Session(self.nodes[int(host[-1])]),
             _find_peers=lambda config, _: ({x: config.cluster.peers[x].host for x in self.nodes if x != 1}, set()),

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 
 import pytest
 
+from workers.policy.policy_code import PolicyCode
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.revision import ConfigReloadCoordinator
-from workers.settings.policy_code import PolicyCode
 from workers.settings.sections import Config
 from workers.tables.inherited import mapped_files
 from workers.tables.shared_files import SharedTables, open_shared_tables

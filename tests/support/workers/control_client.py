@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from workers import cli
+from sipherd import cli
 from workers.control.connections import BufferedSocketStream
 from workers.control.metrics import MetricsEndpoint
 from workers.control.operators import Operator
@@ -20,7 +20,7 @@ UNUSED_PID = 1 << 23  # no process has this PID
 def run_cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> Any:
     monkeypatch.setattr("sys.argv", ["sipherd", *arguments])
     # the raised priority would outlast the test
-    monkeypatch.setattr("workers.cli.quick_commands.raise_priority", lambda: None)
+    monkeypatch.setattr("sipherd.cli.quick_commands.raise_priority", lambda: None)
     with pytest.raises(SystemExit) as exit_info:
         cli.main()
     out, err = capsys.readouterr()

@@ -11,8 +11,8 @@ from proxy.limits import counters as counter_ids
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessContext
-from workers.settings.policy_script import compile_script
 from workers.udp.process import UdpWorker
 
 

@@ -11,10 +11,10 @@ from proxy.dialog.billing.ended_call import build_call_history_entry
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import CallAndRegistrationHistory
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit, credentials
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit, credentials
 
 EXAMPLES = Path(__file__).parents[3] / "conf"
 BOB, WITHHELD = "sip:bob@example.com", "sip:anonymous@anonymous.invalid"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.policy_kit import PolicyKit
 
 POLICY = """
 async def on_request(request):

@@ -9,10 +9,10 @@ from proxy.errors import ConfigError
 from proxy.features.auth.subscriber import pack_ha1s
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.sip.digest import compute_all_ha1s
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit, credentials
 from tests.support.sip.wire import md5_hex_digest
-from workers.settings.policy_script import load_policy
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit, credentials
+from workers.policy.policy_script import load_policy
 
 POLICY = """
 PASSWORDS = {b"alice": "secret", b"bob": "0xHA1", b"odd": 5, b"none": ""}

@@ -9,9 +9,9 @@ from proxy.errors import ConfigError
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.shm.processes import killed_at
-from workers.settings.policy_script import load_policy
-from workers.testing.policy_kit import PolicyKit
+from workers.policy.policy_script import load_policy
 
 SCRIPT = """
 from proxy.api.server import every

@@ -13,10 +13,10 @@ from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.limits import bounds
 from proxy.sip.address import address_with_transport
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit, as_datagram
 from tests.support.calls.bench import fill_pending_slots, with_policy
 from tests.support.features.gateway_calls import callee_sends
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit, as_datagram
 
 INVITE = """
     INVITE sip:bob:secret@Example.com;user=phone SIP/2.0

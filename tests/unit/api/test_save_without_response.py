@@ -2,7 +2,7 @@
 
 import pytest
 
-from workers.policy_kit import PolicyKit
+from sipherd.testing import PolicyKit
 
 POLICY = """
 import sipherd

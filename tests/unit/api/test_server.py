@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.server import PolicyBackgroundTask, Server, every
 from proxy.core.async_operations import AsyncOperation
@@ -14,10 +15,9 @@ from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls import policies
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit
 
 
 @pytest.fixture

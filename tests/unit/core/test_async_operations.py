@@ -43,10 +43,10 @@ from proxy.limits.bounds import (
     SQL_TIMEOUT_SECONDS,
 )
 from proxy.storage.queries import FieldValues, QueryStatus
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import fill_pending_slots, raising_policy
 from tests.support.calls.world import World, address
 from workers.runtime.storage_client import StorageResult
-from workers.testing.policy_kit import PolicyKit
 
 PHONE = address("192.0.2.1:5060")
 

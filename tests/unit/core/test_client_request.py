@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import UacRequest
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord
@@ -17,7 +18,6 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.intervals import DialogTimerSettings
 from proxy.features.gateways.health_check import build_options_ping
 from tests.support.calls.dialog_views import view_of
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
 LONG = 400

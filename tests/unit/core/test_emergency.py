@@ -2,13 +2,13 @@
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.core.emergency import DEFAULT_EMERGENCY_DESTINATIONS, MAX_DATAGRAM_BYTES_SEARCHED, EmergencyMatcher
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
+from sipherd.testing import PolicyKit
 from tests.support.calls.bench import overload, with_policy
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
-from workers.policy_kit import PolicyKit
 
 ALICE = address("192.0.2.1:5060")
 PRIORITY_HEADER = "Resource-Priority: dsn.flash, esnet.1"

@@ -25,12 +25,12 @@ from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.sip.message import parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.features.gateway_calls import callee_sends
 from tests.support.sizes import sized
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
 from workers.udp.census import TransactionCensus
 
 PHONES = ("bob", "bob2", "bob3")

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.services import PolicyServices
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.configured import LazyKeyValueTables
 from tests.support.calls.world import World, address
-from workers.testing.configured import LazyKeyValueTables
 
 ALICE = address("192.0.2.1:5060")
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.constants import TCP, UDP
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import request
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
 ALICE, BOB, CARRIER = (address(f"192.0.2.{host}:5060") for host in (1, 2, 50))

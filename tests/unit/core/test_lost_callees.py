@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from sipherd.testing.fake_worker import address
 from tests.support.features.push_phones import Phones, statuses
-from workers.testing.fake_worker import address
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.core.overload import classify_for_load_shedding, retry_after_header
 from proxy.limits.overload import (
     REQUEST_KIND_ESTABLISHED_CALL,
@@ -18,7 +19,6 @@ from proxy.limits.overload import (
 )
 from proxy.sip.message import parse
 from tests.support.calls.bench import overload
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from tests.support.features.digest_auth import PHONE, AuthWorld, Phone
 

@@ -24,10 +24,10 @@ from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 from proxy.registrar.lookup import target_for
 from proxy.shm.shared_cluster_state import SharedClusterState
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import raising_policy, with_policy
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
-from workers.testing.policy_kit import PolicyKit
 
 PHONE = address("192.0.2.1:5060")
 INVITE = (

@@ -9,9 +9,9 @@ import pytest
 from proxy.core.privacy import is_anonymous_uri, proxy_authorization_realm
 from proxy.features.gateways.failover import Gateways
 from proxy.sip.uri import parse_uri
+from sipherd.testing import PolicyKit
 from tests.support.calls.bench import request, with_policy
 from tests.support.calls.transcript import EXAMPLES
-from workers.policy_kit import PolicyKit
 
 WITHHELD_IDENTITY = {"Privacy": "id", "P-Asserted-Identity": "<tel:+4930>"}
 IDENTITY_HEADER_NAMES = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")

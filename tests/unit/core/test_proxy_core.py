@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES, TCP
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import build_response
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import CALLER, register_target, request, with_policy, world
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
-from workers.testing.policy_kit import PolicyKit
 
 ROOT = Path(__file__).parents[3]
 

@@ -14,11 +14,11 @@ from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
 from proxy.sip.patching import build_cancel
+from sipherd.testing.fake_worker import Sent, address
 from tests.support.calls.bench import CALLER, request, with_policy
 from tests.support.calls.reference_cycles import leaked_cycle_types
 from tests.support.decorated_policies import BOB, kit_for
 from tests.support.features.push_phones import Phones
-from workers.testing.fake_worker import Sent, address
 
 SEEDS = range(150)  # widen it for a longer search
 TARGETS = (

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
@@ -15,12 +16,11 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
 from proxy.registrar.lookup import target_for
 from proxy.shm.history import EventKind, HistoryEvent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import fill_pending_slots, with_policy
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from tests.support.decorated_policies import invite_handler, write_policy
 from workers.settings.storage import DialogSettings
-from workers.testing.policy_kit import PolicyKit
 
 EXAMPLES = Path(__file__).parents[3] / "conf" / "examples"
 DEFAULT_POLICY = EXAMPLES.parent / "routing.py"

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.core.proxy_request import make_proxy_request
 from proxy.core.stateless import forward_ack_fast, forward_ack_without_policy, handle_unmatched_ack
 from proxy.limits import counters
@@ -16,7 +17,6 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_request
 from tests.support.calls.bench import forwarding_state_of, request
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

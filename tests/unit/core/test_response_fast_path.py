@@ -8,13 +8,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Policy, Request
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport
 from proxy.sip.message import Message, parse
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

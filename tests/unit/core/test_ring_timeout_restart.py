@@ -6,7 +6,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.failover.setup_state import load_pending_invite_state
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
-from workers.policy_kit import PolicyKit
+from sipherd.testing import PolicyKit
 
 POLICY = """
 import sipherd

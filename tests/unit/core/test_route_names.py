@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import MAX_PENDING_DNS_LOOKUPS, RouteHostDnsLookup
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.sip.address import Address
+from sipherd.testing.fake_worker import START_UNIX_TIME_MS, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import CALLER, records, register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.gateway_calls import callee_sends
-from workers.testing.fake_worker import START_UNIX_TIME_MS, address
-from workers.testing.policy_kit import PolicyKit
 
 LISTENERS = ("192.0.2.100:5060", "198.51.100.1:5060")
 BOB = "sip:bob@198.51.100.2:5060"

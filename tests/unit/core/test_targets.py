@@ -11,9 +11,9 @@ from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit
 
 DEFAULT_POLICY = Path(__file__).parents[3] / "conf" / "routing.py"
 ALICE, BOB, OUTSIDE = "192.0.2.1:5060", "192.0.2.2:5060", "203.0.113.8:40001"

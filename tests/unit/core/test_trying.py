@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.registrar.lookup import target_for
 from tests.support.calls.flow import Flow
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 ALICE = address("192.0.2.1:5060")

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit
+from loadtests.phones.scripted_phone import ScriptedPhone
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit
 
 RESIDENTIAL = Path(__file__).parents[3] / "conf" / "examples" / "residential.py"
 BOB = "192.0.2.2:5060"

@@ -12,8 +12,8 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
+from sipherd.testing.fake_worker import RecordingLog
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar, contact, register
-from workers.testing.fake_worker import RecordingLog
 
 C1 = b"Contact: <sip:alice@198.51.100.7>"
 C2 = b"Contact: <sip:alice@198.51.100.8>"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.policy_kit import PolicyKit
 
 SCRIPT = """
 async def on_request(request):

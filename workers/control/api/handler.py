@@ -27,11 +27,11 @@ from workers.control.api.requests import (
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
+from workers.policy.policy_script import run_script
 from workers.provisioning.models import User
 from workers.provisioning.problems import ApiProblem, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
-from workers.settings.policy_script import run_script
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected, StatementTimeout
 

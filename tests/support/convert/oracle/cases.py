@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from converter.compare.scenarios import Scenario
+from sipherd.converter.compare.scenarios import Scenario
 
 PROGRAM_DIRECTORY = Path(__file__).parents[3] / "e2e/kamailio_cases"
 SERVER, DOMAIN = ("192.0.2.100", 5060), "example.com"

@@ -6,17 +6,23 @@ import re
 from pathlib import Path
 from typing import Any
 
-from converter.compare.message_diff import find_differences, format_messages_of_scenario_step
-from converter.compare.scenarios import TEST_USER_PASSWORD, CapturedMessage, ScenarioPlayer, ScenarioStep, TransportFlow
-from converter.conversion import ConversionResult
-from converter.output.report import VERDICT_NEEDS_DECISION
 from proxy.constants import TRANSPORT_NAMES
+from sipherd.converter.compare.message_diff import find_differences, format_messages_of_scenario_step
+from sipherd.converter.compare.scenarios import (
+    TEST_USER_PASSWORD,
+    CapturedMessage,
+    ScenarioPlayer,
+    ScenarioStep,
+    TransportFlow,
+)
+from sipherd.converter.conversion import ConversionResult
+from sipherd.converter.output.report import VERDICT_NEEDS_DECISION
+from sipherd.testing.fake_gateways import FakeGateways
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
 from tests.support.convert.oracle.original import call_label, fill_database
-from workers.testing.fake_gateways import FakeGateways
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit
 
 TICK_S = 0.05
 

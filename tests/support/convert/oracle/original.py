@@ -12,10 +12,10 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from converter.compare.comparison import SERVER_COMMAND_ARGUMENTS, find_opensips_modules, find_peer_addresses
-from converter.compare.isolated_network import SimulatedPeerSockets, run_isolated, running_server
-from converter.compare.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, ScenarioStep
 from proxy.errors import SipherdError
+from sipherd.converter.compare.comparison import SERVER_COMMAND_ARGUMENTS, find_opensips_modules, find_peer_addresses
+from sipherd.converter.compare.isolated_network import SimulatedPeerSockets, run_isolated, running_server
+from sipherd.converter.compare.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, ScenarioStep
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules

@@ -4,9 +4,9 @@ import pytest
 
 from proxy.limits.bounds import MAX_EXPECTED_FAILURE_ACKS
 from proxy.sip.patching import build_ack, build_response
+from sipherd.testing.policy_kit import credentials
 from tests.support.calls.bench import CALLER, request
 from tests.support.decorated_policies import BOB, CARRIERS, kit_for, logged
-from workers.testing.policy_kit import credentials
 
 POLICY = """
     @sipherd.on_every_request(acks={acks})

@@ -6,8 +6,8 @@ import pytest
 
 from sipherd.testing import PolicyKit
 from tests.support.decorated_policies import BOB, REFERENCE_POLICY, invite_handler, logged, write_policy
-from workers.settings.policy_script import compile_script, load_policy
-from workers.settings.script_lint import lint_script, script_config_warnings
+from workers.policy.lint.errors import lint_script, script_config_warnings
+from workers.policy.policy_script import compile_script, load_policy
 from workers.settings.sections import Config
 
 

@@ -16,7 +16,7 @@ from tests.support.decorated_policies import (
     logged,
     write_policy,
 )
-from workers.settings.policy_script import load_policy
+from workers.policy.policy_script import load_policy
 
 TO_PHONES = invite_handler("request.relay(request.lookup())")
 NUMBER = "sip:+4930123@example.com"

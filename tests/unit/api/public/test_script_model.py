@@ -18,7 +18,7 @@ from tests.support.decorated_policies import (
     logged,
     write_policy,
 )
-from workers.settings.policy_script import load_policy
+from workers.policy.policy_script import load_policy
 
 EVERY_REQUEST = """
     @sipherd.on_every_request

@@ -16,8 +16,8 @@ from pydantic import TypeAdapter
 
 import sipherd
 from proxy.features.tasks.plain_data import PlainDataCodec
+from sipherd.cli.command_line import check_config_and_policy
 from sipherd.testing import PolicyKit
-from workers.cli.command_line import check_config_and_policy
 from workers.system.standard_values import reduce_to_standard_type
 
 POLICY = """

@@ -11,9 +11,9 @@ import pytest
 import sipherd
 from proxy.shm.task_statistics import TaskStatistics
 from sipherd.testing import PolicyKit
+from workers.policy.lint.errors import lint_script, script_config_warnings
+from workers.policy.policy_script import compile_script, load_policy
 from workers.settings.file import load_config
-from workers.settings.policy_script import compile_script, load_policy
-from workers.settings.script_lint import lint_script, script_config_warnings
 from workers.settings.sections import Config
 
 ROOT = Path(__file__).parents[4]

@@ -12,8 +12,8 @@ from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND
 from proxy.features.auth.user_lookup import PendingUserQuery
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
+from sipherd.testing.fake_worker import SIGNING_SECRET
 from tests.support.features.digest_auth import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
-from workers.testing.fake_worker import SIGNING_SECRET
 
 
 @pytest.fixture

@@ -2,10 +2,10 @@
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit, credentials
 from tests.support.b2bua.answered_call import EXTERNAL_URI, Call
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit, credentials
 
 REDIRECT_POLICY = """
 async def on_request(request):

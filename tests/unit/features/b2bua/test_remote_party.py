@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.dialog.encoding.record import find_leg_offset
 from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.feature_state.bridged import mark_party_as_having_left, store_transfer_state
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from sipherd.testing.policy_kit import PolicyKit, address
 from tests.support.b2bua.answered_call import Call
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.policy_kit import PolicyKit, address
 
 POLICY = """
 from proxy.registrar.lookup import target_for

@@ -16,6 +16,7 @@ from proxy.features.media.bridged_media import copy_message_with_header_values
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.b2bua.answered_call import Call
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.calls.dialog_views import view_of
@@ -24,7 +25,6 @@ from tests.support.calls.policies import record_all, with_registrar
 from tests.support.calls.world import World
 from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 from workers.settings.storage import DialogSettings
-from workers.testing.policy_kit import PolicyKit
 
 ABROAD = b"sip:0900@198.51.100.9"
 

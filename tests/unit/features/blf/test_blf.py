@@ -14,11 +14,11 @@ from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
 from proxy.subscriptions.notifier import MAX_CALL_LIVENESS_CHECKS_PER_TICK, MAX_USERS_CHECKED_PER_TICK, Notifier
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
+from sipherd.testing.policy_kit import FakeUsers, credentials, enable_authentication
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
 from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.sections import Config
-from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
 ALL_IDLE = {"101": "terminated", "102": "terminated", "103": "terminated"}
 

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.message import Message
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.blf_harness import DeskPhone, Harness
 
 NAMES = ("yealink", "snom", "polycom", "grandstream", "cisco")

@@ -6,12 +6,12 @@ import pytest
 
 from proxy.shm.named_values import encode_pairs
 from proxy.subscriptions import notifier
+from sipherd.testing.policy_kit import FakeUsers, credentials, enable_authentication
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import address
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
 from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.sections import Config
-from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
 
 @pytest.fixture

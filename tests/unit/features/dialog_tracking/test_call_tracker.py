@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
 from proxy.dialog.encoding.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
@@ -22,7 +23,6 @@ from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
 from tests.support.calls.dialog_views import view_of
 from tests.support.calls.flow import Flow
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

@@ -8,10 +8,10 @@ from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
+from sipherd.testing.fake_worker import Sent
 from tests.support.cluster.peer_states import set_peer_state
 from tests.support.features.gateway_calls import requests, responses
 from tests.support.features.takeover_node import BOB, Node
-from workers.testing.fake_worker import Sent
 
 
 def connect(node: Node) -> Sent:

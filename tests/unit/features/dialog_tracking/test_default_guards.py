@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import CALLER
 from tests.support.features.default_trunk import NORTH, default_trunk, summarize
 from tests.support.features.gateway_calls import answered_call, call, callee_sends, responses
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import CALLER
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.dialog_tracking.failover.takeover_scan import TakeoverScan
@@ -13,10 +14,9 @@ from proxy.features.uac.resumption import resume_answered_calls
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.sip.message import parse
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.tables import without_descriptor
 from tests.support.features.gateway_calls import requests, responses
 from tests.support.features.takeover_node import BOB, Node
-from workers.testing.tables import without_descriptor
 
 DESK, CALLER = "192.0.2.3", "192.0.2.1"
 each_hiding = pytest.mark.parametrize("headers", [{}, {"Hide": "1"}], ids=["plain", "hidden"])

@@ -16,9 +16,9 @@ from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import parse_address
+from sipherd.testing.tables import without_descriptor
 from tests.support.features.gateway_calls import challenge, requests, responses
 from tests.support.features.takeover_node import NORTH, Node, summary
-from workers.testing.tables import without_descriptor
 
 each_hiding = pytest.mark.parametrize("headers", [{}, {"Hide": "1"}], ids=["plain", "hidden"])
 each_loss = pytest.mark.parametrize("loss", ["failover", "restart"])

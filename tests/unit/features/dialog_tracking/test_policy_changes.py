@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.core.reply import Reply
 from proxy.dialog.encoding.decoded import DialogRecord
@@ -14,7 +15,6 @@ from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.lookup import target_for
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 

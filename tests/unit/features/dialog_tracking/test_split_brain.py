@@ -19,10 +19,10 @@ from proxy.features.dialog_tracking.failover.setup_state import load_pending_inv
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from proxy.shm.verdicts import PublishedVerdict, Verdict, write_verdict
+from sipherd.testing.fake_worker import Sent
 from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
-from workers.testing.fake_worker import Sent
 
 # -- Timeouts -------------------------------------------------------------------------------------
 

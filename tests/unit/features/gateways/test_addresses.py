@@ -22,6 +22,7 @@ from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.shm import gateway_table
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.shm.script_records import SharedKeyValueStore
+from sipherd.testing.fake_worker import address
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
@@ -33,7 +34,6 @@ from workers.runtime.gateways import (
     unique_gateway_entries,
 )
 from workers.settings.gateways import GatewaySetSettings
-from workers.testing.fake_worker import address
 from workers.udp.dns_store import LastKnownDnsResults
 
 NORTH = address("192.0.2.50:5060")

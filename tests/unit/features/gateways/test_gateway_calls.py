@@ -12,6 +12,9 @@ import pytest
 from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, DialogProfiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import CHANNEL_QUOTA_WAIT_S, Gateways
+from sipherd.testing import fake_worker
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import (
     POLICY,
@@ -27,9 +30,6 @@ from tests.support.features.gateway_calls import (
     trunk_kit,
 )
 from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_PLACEHOLDER_NODE_ID
-from workers.testing import fake_worker
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
 
 NORTH_ADDRESS = "192.0.2.50:5060"
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")

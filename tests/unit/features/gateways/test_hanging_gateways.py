@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from sipherd.testing.policy_kit import CALLER, PolicyKit
 from tests.support.features.default_trunk import NORTH, POLICY, SOUTH, WEST, default_trunk, summarize
 from tests.support.features.gateway_calls import requests
-from workers.testing.policy_kit import CALLER, PolicyKit
 
 PBX, SPARE = "198.51.100.21:5060", "198.51.100.22:5060"
 LCR_POLICY = POLICY.replace('"carriers"', "request.routes(), max_attempts=1")

@@ -11,11 +11,11 @@ from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
 from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS_FIELD, IS_DOWN_FIELD, LAST_RESPONSE_AT_FIELD
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, SharedClusterState
+from sipherd.testing.fake_gateways import FakeGateways
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World
 from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
-from workers.testing.fake_gateways import FakeGateways
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
 
 MEMBERS = {
     "north": {"uri": "sip:192.0.2.50", "listener": "192.0.2.100:5070"},

@@ -5,10 +5,10 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.shm import gateway_table as fields
+from sipherd.testing.fake_worker import address
 from tests.support.calls.bench import with_policy
 from tests.support.features.fake_media_relay import FakeRelaySet, sdp
 from tests.support.features.gateway_calls import requests
-from workers.testing.fake_worker import address
 
 NORTH = "192.0.2.50:5060"
 

@@ -13,11 +13,11 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.gateways.gateway import GatewayEntry
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
 from workers.runtime.gateways import GatewaySetDefinition, build_gateway_set_definitions, gateway_entry_from_settings
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
-from workers.testing.policy_kit import PolicyKit
 
 NAME = "c1.sbc.example.net:5070"
 POLICY = """

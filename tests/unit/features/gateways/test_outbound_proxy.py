@@ -7,10 +7,10 @@ import pytest
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.features.gateways.registration import GatewayRegistration, TrunkRegistration
+from sipherd.testing.policy_kit import PolicyKit
 from workers.runtime.gateway_pools import expand_pool, list_pool_uris
 from workers.runtime.gateways import gateway_entry_from_settings
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
-from workers.testing.policy_kit import PolicyKit
 
 PROXY = "192.0.2.50:5070"
 POLICY = """import sipherd

@@ -9,10 +9,10 @@ import pytest
 
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import challenge
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
 
 POLICY = """
 async def on_request(request):

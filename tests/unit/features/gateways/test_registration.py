@@ -16,8 +16,8 @@ from proxy.shm.gateway_table import (
     REGISTERED_UNTIL_FIELD,
     REGISTRATION_STATE_FIELD,
 )
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 NORTH = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us"}}}}

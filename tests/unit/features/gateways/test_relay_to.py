@@ -22,10 +22,10 @@ from proxy.shm.gateway_table import (
     POST_DIAL_DELAY_MS_COUNTER,
     RESPONSE_TIMEOUTS_COUNTER,
 )
+from sipherd.testing.fake_worker import Sent
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import calls_on
-from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit
 
 CARRIERS = {
     "carriers": {

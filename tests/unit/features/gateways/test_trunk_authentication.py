@@ -21,6 +21,8 @@ from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.sip.patching import build_response
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.dialog_views import view_of
 from tests.support.features.gateway_calls import (
     POLICY,
@@ -34,8 +36,6 @@ from tests.support.features.gateway_calls import (
     responses,
     trunk_kit,
 )
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
 
 RETARGETING_POLICY = """
 from proxy.registrar.lookup import target_for
@@ -166,7 +166,7 @@ def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
 
 
 def test_untracked_call_keeps_its_cseq_when_resent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.testing.policy_kit.DIALOG_CAPACITY", 4)
+    monkeypatch.setattr("sipherd.testing.policy_kit.DIALOG_CAPACITY", 4)
     kit = trunk_kit(tmp_path)
     while not kit.count("sipherd:dialogs_untracked"):
         (first,) = requests(kit.request("INVITE", "sip:112@example.com"))  # only an emergency call passes

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.targets import is_reached_over_tls, reachable_targets
@@ -23,7 +24,6 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from tests.support.calls.bench import CALLER, request
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

@@ -9,6 +9,7 @@ import orjson
 import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.billing.ended_call import build_call_history_entry
@@ -25,13 +26,12 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.sip.message import parse
 from proxy.sip.patching import build_cancel
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.tables import without_descriptor
 from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.offer_answer import origin_violations, streams_of
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from tests.support.sizes import IS_FULL_SIZE
 from workers.settings.storage import DialogSettings
-from workers.testing.tables import without_descriptor
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("rtpengine"), reason="needs rtpengine"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
@@ -12,7 +13,6 @@ from proxy.features.media.anchoring import add_call_quality
 from proxy.features.media.quality import add_packet_counts_of_previous_relays, decode_quality_stats, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 

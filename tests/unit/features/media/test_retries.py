@@ -5,11 +5,11 @@ import pytest
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.dialog.encoding.record import dialog_key
 from proxy.features.media.anchoring import load_media_session, store_media_session
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.fake_media_relay import FakeRelaySet, MediaProxy, port_in, sdp
 from tests.support.features.gateway_calls import challenge, requests
 from tests.support.features.media_call import Call
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import PolicyKit
 
 FIRST, SECOND = "192.0.2.50:5060", "192.0.2.51:5060"
 SDP_TYPE = {"Content-Type": "application/sdp"}

@@ -11,8 +11,8 @@ from proxy.core.local_names import ServerIdentity
 from proxy.registrar.binding import decode_bindings
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit
 
 REGISTRAR = "192.0.2.50:5060"
 POLICY = """

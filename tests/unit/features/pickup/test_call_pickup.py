@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.features.pickup import call_pickup
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit, credentials
+from sipherd.testing.fake_worker import Sent, address
+from sipherd.testing.policy_kit import PolicyKit, credentials
 
 POLICY = """
 from pathlib import Path

@@ -13,7 +13,7 @@ from proxy.features.policy_tools.dialplan import (
     Dialplan,
 )
 from proxy.limits.bounds import MAX_DIALPLAN_NUMBER_BYTES
-from workers.testing.policy_kit import PolicyKit
+from sipherd.testing.policy_kit import PolicyKit
 
 DEFAULT_COLUMNS = {"dpid": "1", "pr": "0", "match_op": "1"}
 ALNUM = string.ascii_letters + string.digits

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_RATE_LIMIT_REQUEST_COUNT
 from proxy.shm import rate_limit_admin
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.server import PolicyBackgroundTask
 from proxy.core.local_names import ServerIdentity
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookup, HttpLookupClient, HttpResult
@@ -16,12 +17,11 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRecipient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import FakeWebServers
 from tests.support.calls.bench import forwarding_state_of, request
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World
 from tests.support.features.push_phones import TOKEN, Phones, statuses
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import FakeWebServers
 
 CALL = {"provider": "apns", "param": "TEAM.org.example.voip", "prid": "00fc13ad"}
 

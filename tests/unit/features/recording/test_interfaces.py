@@ -6,12 +6,12 @@ import pytest
 
 from loadtests.reliability.ledger.setup import read_code_blocks
 from proxy.sip.sdp import extract_sdp
+from sipherd.cli.command_line import run_command
+from sipherd.testing import PolicyKit
 from tests.support.features.fake_media_relay import sdp
-from workers.cli.command_line import run_command
-from workers.policy_kit import PolicyKit
+from workers.policy.lint.errors import script_config_warnings
+from workers.policy.policy_script import load_policy
 from workers.settings.file import load_config
-from workers.settings.policy_script import load_policy
-from workers.settings.script_lint import script_config_warnings
 
 SDP_TYPE = {"Content-Type": "application/sdp"}
 EXAMPLE = read_code_blocks("python", "recording.md")[0]

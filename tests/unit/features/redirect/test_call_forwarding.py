@@ -11,10 +11,10 @@ from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.subscriber import SUSPENDED_MARK, pack_ha1s
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.features.media_call import Call
-from workers.testing.policy_kit import PolicyKit
 
 POLICY = """
 async def on_request(request):

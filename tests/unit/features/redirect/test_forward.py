@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.billing.call_detail import build_cdr
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.stir_shaken import CALLEE, CALLER, MOBILE, claims_of, identities, write_settings
 from tests.support.features.takeover_node import BOB, NORTH, VOICEMAIL, Node, summary
-from workers.testing.policy_kit import PolicyKit
 
 OUTSIDER = "sip:carol@elsewhere.example"
 POLICY = """

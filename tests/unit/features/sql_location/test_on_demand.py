@@ -7,6 +7,7 @@ from pathlib import Path
 import orjson
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Request
 from proxy.core.async_operations import AsyncOperation
 from proxy.features.sql_location.on_demand import OnDemandBindingLoader
@@ -15,7 +16,6 @@ from proxy.registrar.commit import commit_bindings
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.shm.table_integrity import set_lacks_stored_records
 from proxy.storage.queries import FieldValues, QueryStatus
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation
@@ -13,7 +14,6 @@ from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
 from tests.support.calls.policies import no_response
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 

@@ -9,6 +9,7 @@ import pytest
 
 from proxy.features.stir_shaken import es256
 from proxy.features.stir_shaken.feature import StirShaken
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.stir_shaken import (
     CALLEE,
     CALLER,
@@ -23,7 +24,6 @@ from tests.support.features.stir_shaken import (
     claims_of,
     identities,
 )
-from workers.testing.policy_kit import PolicyKit
 
 ATTEST = 'results.append(request.attest("A"))'
 FORWARD = f'request.change_uri(user="+{MOBILE}")\n{ATTEST}'

@@ -22,6 +22,7 @@ from loadtests.machine.shaken_pki import (
 from proxy.features.stir_shaken import certificates
 from proxy.features.stir_shaken.passport import parse_identity_headers
 from proxy.features.stir_shaken.verdict import Verdict
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.stir_shaken import (
     CALLEE,
     CALLER,
@@ -37,7 +38,6 @@ from tests.support.features.stir_shaken import (
     write_settings,
 )
 from tests.support.sizes import sized
-from workers.testing.policy_kit import PolicyKit
 
 VERIFY = "results.append(await request.verify_caller())"
 PASSED, FAILED = ";verstat=TN-Validation-Passed", ";verstat=TN-Validation-Failed"

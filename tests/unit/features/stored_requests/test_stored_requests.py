@@ -18,8 +18,8 @@ from proxy.registrar.expire import expiry_cutoffs_without_cluster
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import address_from_sockaddr
 from proxy.sip.message import parse
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import forwarding_state_of, request
-from workers.testing.policy_kit import PolicyKit
 
 POLICY = '''"""A time limit for phones, another way for those who are busy."""
 

@@ -7,6 +7,7 @@ import pytest
 from loadtests.nodes.tutorial import insert_route
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from sipherd.testing.fake_gateways import FakeGateways
 from tests.support.features.toll_fraud_agents import (
     ALICE,
     BOB,
@@ -27,7 +28,6 @@ from tests.support.features.toll_fraud_agents import (
     Site,
     tutorial_policy,
 )
-from workers.testing.fake_gateways import FakeGateways
 
 AT_CARRIER = f"sip:{PREMIUM}@{CARRIER}"
 PEER = "192.0.2.101"

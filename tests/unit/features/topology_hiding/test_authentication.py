@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
-from tests.support.calls.scripted_phone import ScriptedPhone
-from workers.testing.fake_worker import address
-from workers.testing.policy_kit import CALLER, PolicyKit, credentials
+from sipherd.testing.fake_worker import address
+from sipherd.testing.policy_kit import CALLER, PolicyKit, credentials
 
 CARRIERS = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
 POLICY = """

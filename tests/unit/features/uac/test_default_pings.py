@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.uac.leg import Legs
+from sipherd.testing.policy_kit import CALLER, PolicyKit
 from tests.support.features.default_trunk import NORTH, POLICY, default_trunk
 from tests.support.features.gateway_calls import answered_call, responses
-from workers.testing.policy_kit import CALLER, PolicyKit
 
 SILENCE = 0
 each_party = pytest.mark.parametrize("party", [CALLER, NORTH], ids=["phone", "gateway"])

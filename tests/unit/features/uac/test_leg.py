@@ -2,6 +2,7 @@
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.feature_state.bridge import CallPartyReference
@@ -9,7 +10,6 @@ from proxy.dialog.states import EndReason
 from proxy.features.uac.change import Change, LegState, Outcome, Urgency
 from proxy.features.uac.credentials import PartyCredentials
 from proxy.sip.message import parse
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import address
 from tests.support.features.fake_media_relay import MediaProxy, port_in, sdp
 from tests.support.features.media_call import SDP_CONTENT_TYPE, Call

@@ -3,11 +3,11 @@
 import pytest
 
 from proxy.dialog.billing.call_detail import build_cdr
+from sipherd.testing.fake_gateways import FakeGateways
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World
 from workers.settings.storage import DialogSettings
-from workers.testing.fake_gateways import FakeGateways
 
 
 async def pinging_policy(request) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.server import PolicyBackgroundTask
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.client_request import UacRequest
@@ -14,9 +15,8 @@ from proxy.limits.bounds import MAX_POLICY_GENERATED_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World, address
-from workers.testing.policy_kit import PolicyKit
 
 HEAD = "from proxy.routing.server import every\n"
 POLICY = """

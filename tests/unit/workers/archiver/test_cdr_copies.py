@@ -19,13 +19,13 @@ import pytest
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.shm.table_integrity import mark_records_lost, set_intact_since_timestamp_if_unset
+from sipherd.cli import cdr_export
+from sipherd.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from tests.support.sizes import sized
 from tests.support.workers.child_fixtures import close_table_files
 from workers.archiver.catalog import MAX_SEGMENTS
 from workers.archiver.intake import DAY_MS
 from workers.archiver.process import Archiver
-from workers.cli import cdr_export
-from workers.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from workers.control.node_warnings import cdr_copy_warnings
 from workers.runtime.archiver_link import NO_CDRS_MESSAGE, READ_COMMAND, THIS_NODE, send_to_archiver
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal

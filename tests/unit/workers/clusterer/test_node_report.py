@@ -4,8 +4,8 @@ import pytest
 
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.node_report import NodeReport, find_address_problems, find_report_problems
+from workers.policy.policy_script import compile_script
 from workers.settings.file import load_config
-from workers.settings.policy_script import compile_script
 
 FILES = {
     "routing.py": "import blocked\ndef check(number):\n    return number in {'1', '2'}\n",

@@ -31,10 +31,10 @@ from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, IS_DISABLED_FIELD
 from proxy.shm.policy_counters import PolicyCounters
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
+from sipherd.cli import quick_commands
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.control_client import ADDRESS, UNUSED_PID, raw_http_response, run_cli
-from workers.cli import quick_commands
 from workers.control import health, metrics
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.cluster import status
 from proxy.shm.history import HistoryEvent
-from workers.cli.readable_values import humanize_command_result
+from sipherd.cli.readable_values import humanize_command_result
 from workers.control.commands import command_help, commands_by_topic, history
 from workers.control.commands.declaration import Scope, command, get_declaration
 

@@ -64,9 +64,9 @@ from proxy.sip.digest import compute_all_ha1s
 from proxy.storage.queries import QueryKind, decode_storage_query
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, subscription_id
 from proxy.versions.hlc import HybridClock
+from sipherd.cli.quick_commands import parse_params
 from tests.support.recorded import recorded, sections
 from tests.support.workers.child_fixtures import is_readable
-from workers.cli.quick_commands import parse_params
 from workers.control.commands import CommandRegistry, script_tables
 from workers.control.commands.command import CommandError
 from workers.control.health import collect_health_check_inputs, evaluate_current_health

@@ -18,6 +18,7 @@ import pytest
 
 from loadtests.machine.shaken_pki import CertificateRepository, build_revocation_list
 from proxy.features.stir_shaken.certificates import CertificateResult
+from sipherd.testing.fake_worker import RecordingLog
 from tests.support.features.stir_shaken import INTERMEDIATE, THEIR_SIGNER, write_settings
 from tests.support.streams.pki import certificate
 from workers.lookups import certificate_cache
@@ -25,7 +26,6 @@ from workers.lookups.certificate_cache import CertificateCache
 from workers.lookups.certificate_download import CertificateRepositoryClient, download_certificate
 from workers.lookups.certificate_urls import CertificateUrl, FetchError, is_public_address, parse_certificate_url
 from workers.settings.file import load_config
-from workers.testing.fake_worker import RecordingLog
 
 PUBLIC, PUBLIC_V6 = "100.128.0.1", "2a00::1"
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
-from workers.cli import start
-from workers.cli.command_line import check_config_and_policy
+from sipherd.cli.command_line import check_config_and_policy
+from workers import start
 from workers.clusterer import keys
 from workers.control.start_check import find_start_error
 from workers.settings.certain_mistakes import PUBLIC_EXAMPLE_TOKENS, PUBLIC_EXAMPLE_WEBHOOK_SECRET

@@ -3,8 +3,8 @@
 import pytest
 
 from proxy.errors import ConfigError
-from workers.cli import quick_commands
-from workers.cli.command_line import run_command
+from sipherd.cli import quick_commands
+from sipherd.cli.command_line import run_command
 
 SETTINGS = '[node]\nid = "file:node.id"\n'
 

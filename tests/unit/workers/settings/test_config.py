@@ -10,8 +10,8 @@ import pytest
 
 from proxy.errors import ConfigError, SipherdError
 from tests.support.workers.config_files import config_errors, load_config_text
-from workers.cli import start
-from workers.cli.process_roles import build_child_process_specs
+from workers import start
+from workers.process_roles import build_child_process_specs
 from workers.settings import optional_packages
 from workers.settings.file import load_config
 from workers.settings.node import ListenSettings

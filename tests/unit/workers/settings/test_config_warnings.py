@@ -9,12 +9,12 @@ import pytest
 
 import sipherd
 from proxy.api.request import Request
+from workers.policy.policy_script import load_policy
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings
 from workers.settings.dependencies import GATEWAY, GATEWAY_SET, NOTHING, POLICY_REQUIREMENTS, REQUIREMENTS, SCRIPT_TABLE
 from workers.settings.file import load_config
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.ineffective import find_ineffective_settings
-from workers.settings.policy_script import load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ShmError
-from workers.cli.command_line import check_config_and_policy
+from sipherd.cli.command_line import check_config_and_policy
 from workers.settings.file import load_config
 from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
 from workers.settings.sections import Config

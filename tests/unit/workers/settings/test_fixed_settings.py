@@ -23,7 +23,7 @@ from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
-from workers.cli.process_roles import build_child_process_specs
+from workers.process_roles import build_child_process_specs
 from workers.runtime.dialogs import (
     build_dialog_tracking_settings,
     create_dialog_tracker,

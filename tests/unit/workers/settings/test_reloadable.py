@@ -22,7 +22,7 @@ from proxy.sip.digest_algorithms import SHA_256
 from tests.support.features.digest_auth import AuthWorld
 from tests.support.workers.changed_settings import IDLE_LOOP, with_setting
 from tests.support.workers.udp_worker import Harness
-from workers.settings.policy_script import load_policy
+from workers.policy.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings, PartyLogin

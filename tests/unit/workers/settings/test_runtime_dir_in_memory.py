@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from sipherd.cluster_admin.versions import find_version_directory
 from tests.support.workers.systemd_root import SystemdRoot
-from workers.cluster_admin.versions import find_version_directory
 from workers.clusterer.saved_state import load_clusterer_state_file
 from workers.settings import file_access
 from workers.settings.file import load_config

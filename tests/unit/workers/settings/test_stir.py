@@ -248,7 +248,7 @@ def test_check_reports_a_policy_that_needs_missing_settings(tmp_path):
     policy = "async def on_request(r):\n    r.attest('A')\n    await r.verify_caller()\n"
     (tmp_path / "policy.py").write_text(policy)
     settings.write_text(settings.read_text().partition("[stir]")[0])
-    command = [sys.executable, "-m", "workers", "check", "-c", str(settings)]
+    command = [sys.executable, "-m", "sipherd", "check", "-c", str(settings)]
     errors = subprocess.run(command, capture_output=True, text=True, timeout=120).stderr
     assert "attest(): [stir] key is not set" in errors
     assert "verify_caller(): [stir] authorities is not set" in errors

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 
 from proxy.errors import ConfigError
 from workers.clusterer import keys
+from workers.policy.policy_script import load_policy
 from workers.settings.cluster import read_cluster_secret_key
 from workers.settings.database_url import parse_database_url
-from workers.settings.policy_script import load_policy
 from workers.settings.toml_lines import find_key_lines, line_of_key
 
 TEXT = '''\

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.compiled
 
 
 def child_specs(config: Config) -> list[ChildProcessSpec]:
-    from workers.cli import process_roles  # which needs the compiled modules
+    from workers import process_roles  # which needs the compiled modules
 
     return process_roles.build_child_process_specs(config)
 

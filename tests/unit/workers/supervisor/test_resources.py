@@ -20,10 +20,10 @@ from proxy.shm.shards import SHARD_COUNT
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.workers.sockets import is_open, message_with
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.settings.node import ListenSettings
-from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint

@@ -24,6 +24,7 @@ from proxy.limits.overload import REQUEST_KIND_REGISTER_REFRESH, LoadShedder, Ov
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
+from sipherd.testing.fake_worker import RecordingLog
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.sockets import free_port, message_with
 from workers.runtime.child import ChildProcessSpec
@@ -57,7 +58,6 @@ from workers.system.stream_listeners import (
     open_listening_socket,
     open_stream_listeners,
 )
-from workers.testing.fake_worker import RecordingLog
 from workers.udp.overload import OVERLOAD_ENDS_AFTER_NO_SHEDDING_S, OverloadLogger
 from workers.udp.socket_filter import (
     LoadSheddingSocketFilter,

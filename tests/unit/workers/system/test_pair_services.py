@@ -2,10 +2,10 @@
 
 import pytest
 
+from sipherd.backup.service_files import complete_service_files, find_service_files
+from sipherd.cluster_setup.first_node import init_cluster
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.systemd_root import SystemdRoot
-from workers.backup.service_files import complete_service_files, find_service_files
-from workers.cluster_setup.first_node import init_cluster
 from workers.settings.file import load_config
 from workers.system.keepalived import is_marked_as_failed, list_unmanaged_addresses
 from workers.system.pair_services import find_service_faults, find_shipped_file

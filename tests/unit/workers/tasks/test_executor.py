@@ -10,9 +10,9 @@ import pytest
 
 from proxy.features.tasks.plain_data import PlainDataCodec
 from proxy.features.tasks.task import Task
+from sipherd.testing.fake_worker import RecordingLog
 from workers.settings.routing import TaskSettings
 from workers.tasks.executor import TaskExecutor
-from workers.testing.fake_worker import RecordingLog
 
 TIMEOUT_S, CAPACITY, STEPS = 1.0, 200, 30  # a new connection takes about that many iterations
 

@@ -12,11 +12,11 @@ from itertools import count
 
 import pytest
 
+from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.limits import counters as counter_ids
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.sip.message import parse
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.udp_worker import Harness
 from workers.settings.sections import Config
 from workers.udp.loop_io import BatchSocket, Poller

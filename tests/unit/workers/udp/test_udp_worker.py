@@ -18,6 +18,7 @@ import orjson
 import pytest
 
 from loadtests.nodes.servers import wait_for
+from loadtests.phones.scripted_phone import ScriptedPhone
 from loadtests.phones.wire import build_register
 from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
@@ -58,11 +59,12 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
-from tests.support.calls.scripted_phone import ScriptedPhone
+from sipherd.testing.fake_worker import FakeWorker
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.dns_server import DnsServer
 from tests.support.workers.udp_worker import Harness
 from workers.control.commands import CommandRegistry
+from workers.policy.policy_script import RoutingScript, compile_script
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
@@ -70,13 +72,11 @@ from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.media_relays import build_media_relay_sets, set_relay_enabled
 from workers.runtime.revision import ConfigRevision
 from workers.settings.phones import RegistrarSettings
-from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
-from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database_access
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayConfigUpdater

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from loadtests.machine.ports import find_free_port
+from loadtests.phones.scripted_phone import ScriptedPhone
 from loadtests.phones.wire import build_register
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, UDP, WS
 from proxy.core.history import add_rejection_event
@@ -35,15 +36,14 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.tracing.traces import STATUS_PAGE_AS_TRACE_DESTINATION, Trace, encode_traces
 from proxy.transaction.layer import TransactionUser
 from tests.support.calls.call_messages import invite, response
-from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import forked_process
 from tests.support.workers.udp_worker import Harness
 from workers.control.commands.dialog_base import mark_dialog_for_termination
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.settings.node import ListenSettings
-from workers.settings.policy_script import compile_script
 from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings

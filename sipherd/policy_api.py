@@ -1,0 +1,79 @@
+"""The names that `import sipherd` offers to a policy."""
+
+from proxy.api.public.decorators import (
+    every,
+    on_branch,
+    on_event,
+    on_every_request,
+    on_in_dialog,
+    on_reply,
+    on_request,
+    on_start,
+    password_source,
+    task,
+    user_settings,
+)
+from proxy.api.public.headers import Headers
+from proxy.api.public.message_snapshot import Snapshot
+from proxy.api.public.records import Dialog, Event, SqlResult, Table, Translation
+from proxy.api.public.reply import RelayResult, Reply, Response
+from proxy.api.public.request import Request
+from proxy.api.public.saved_changes import SavedChanges
+from proxy.api.public.sdp import Sdp
+from proxy.api.public.server import Server
+from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
+from proxy.dialog.validation import Validity
+from proxy.errors import TableError
+from proxy.features.auth.address_groups import AddressRow
+from proxy.features.lookups.http_lookup import HttpResult
+from proxy.features.lookups.sql_query import SqlChange
+from proxy.features.stir_shaken.verdict import Verdict
+from proxy.features.tasks.task import Task, TaskError
+from proxy.gateways.routes import Routes
+from proxy.sip.sdp import MediaStream
+from workers.runtime.task_resources import resource
+
+__all__ = [
+    "Address",
+    "AddressRow",
+    "Branch",
+    "Dialog",
+    "Event",
+    "Gateway",
+    "Headers",
+    "HttpResult",
+    "MediaStream",
+    "RelayResult",
+    "Reply",
+    "Request",
+    "Response",
+    "Routes",
+    "SavedChanges",
+    "Sdp",
+    "Server",
+    "Snapshot",
+    "SqlChange",
+    "SqlResult",
+    "Table",
+    "TableError",
+    "Target",
+    "Task",
+    "TaskError",
+    "Translation",
+    "Uri",
+    "User",
+    "Validity",
+    "Verdict",
+    "every",
+    "on_branch",
+    "on_event",
+    "on_every_request",
+    "on_in_dialog",
+    "on_reply",
+    "on_request",
+    "on_start",
+    "password_source",
+    "resource",
+    "task",
+    "user_settings",
+]

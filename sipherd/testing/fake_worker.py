@@ -1,0 +1,354 @@
+"""A proxy core with a policy but no sockets: tests supply time, DNS and datagrams.
+
+It simulates what a worker does around the core. This project's tests and `PolicyKit` are built on
+it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from proxy.api.worker import create_worker_context
+from proxy.constants import TRANSPORT_NAMES
+from proxy.core.context import WorkerContext
+from proxy.core.local_names import ServerIdentity
+from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal
+from proxy.core.proxy_core import ProxyCore
+from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.dialog.profiles import DialogProfiles
+from proxy.dialog.store import DialogStore
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.b2bua.bridges import enable_bridging
+from proxy.features.b2bua.resume import resume_transfer
+from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
+from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
+from proxy.features.recording.recordings import enable_recording
+from proxy.limits import counters as counter_ids
+from proxy.limits import measures
+from proxy.registrar.rules import RegistrarRules
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.history import HistoryEvent
+from proxy.shm.location_table import LocationTable
+from proxy.shm.process_table import ProcessTable
+from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.rate_limit_layout import RateLimitIntervals
+from proxy.shm.rate_limit_table import RateLimitTable
+from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.sip.address import Address, address_with_transport, parse_hostport_with_uri_params
+from proxy.sip.message import Message, parse
+from proxy.subscriptions.subscriptions import Subscriptions
+from proxy.transaction.layer import TransactionLayer
+from proxy.transaction.states import TransactionEvent
+from proxy.transaction.timers import TimerConfig
+from sipherd.testing.tables import without_descriptor
+from workers.policy.policy_script import RoutingScript
+from workers.runtime.dialogs import build_dialog_tracking_settings
+from workers.runtime.features import install_policy
+from workers.settings.storage import DialogSettings
+
+SIGNING_SECRET: Final = b"sixteen bytes or more"
+TRANSPORT_ERROR_STIMULUS: Final = int(TransactionEvent.TRANSPORT_ERROR)
+START_UNIX_TIME_MS: Final = 1_700_000_000_000
+
+
+class RecordingLog:
+    """Logger that stores log lines and history events in memory for tests to inspect."""
+
+    is_event_history_enabled = True
+
+    def __init__(self) -> None:
+        self.history_events: list[HistoryEvent] = []  # for the history
+        self.events: list[tuple[str, str, dict[str, object]]] = []
+
+    def admit_event_in_overload(self, cause: bytes, now: float) -> bool:
+        """Return True, because a test should see every event."""
+        return True
+
+    def add_to_event_history(self, event: HistoryEvent) -> None:
+        """Store a history event."""
+        self.history_events.append(event)
+
+    def add_encoded_history_event(self, body: bytes) -> None:
+        """Decode and store a history event."""
+        self.add_to_event_history(HistoryEvent.decode(body))
+
+    def is_level_enabled(self, level: str) -> bool:
+        """Return True, because lines of all levels are stored."""
+        return True
+
+    def debug(self, event: str, **fields: object) -> None:
+        """Store a debug-level log line."""
+        self.events.append(("debug", event, fields))
+
+    def info(self, event: str, **fields: object) -> None:
+        """Store an info-level log line."""
+        self.events.append(("info", event, fields))
+
+    def warning(self, event: str, **fields: object) -> None:
+        """Store a warning-level log line."""
+        self.events.append(("warning", event, fields))
+
+    def error(self, event: str, **fields: object) -> None:
+        """Store an error-level log line and print it, so that pytest shows it on failure."""
+        self.events.append(("error", event, fields))
+        print(f"{event}:", *(f"{name}={value}" for name, value in fields.items()), file=sys.stderr)
+
+
+class FakeWorker:
+    """A simulated SIP worker without sockets, for tests.
+
+    Pass a datagram to `deliver`, which returns the messages that the proxy sends as a result.
+
+    Args:
+        directory: Where the files of the shared-memory tables are created.
+        names: The addresses that DNS returns for each host name.
+        dialogs: The `[dialog]` settings. If given, dialog tracking is enabled.
+        cluster: The cluster state that the worker sees, if it is part of a cluster.
+        **rules: Settings of the registrar.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        script: RoutingScript,
+        listeners: tuple[str, ...] = ("192.0.2.100:5060",),
+        streams: tuple[str, ...] = (),  # like listeners, prefixed with tcp:, tls:, ws: or wss:
+        domains: tuple[bytes, ...] = (b"example.com",),
+        transaction_capacity: int = 1000,
+        names: dict[bytes, tuple[Address, ...]] | None = None,
+        dialogs: DialogSettings | None = None,
+        cluster: SharedClusterState | None = None,
+        **rules: Any,
+    ) -> None:
+        self.location = without_descriptor(LocationTable.create(str(directory / "location.table"), 1000))
+        self.process_table = without_descriptor(ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS))
+        self.counters = self.process_table.counters(3)
+        self.rate_limit_table = without_descriptor(RateLimitTable.create(None, 64, RateLimitIntervals()))
+        self.dialogs = dialogs
+        self.node_id = 1
+        self.cluster = cluster
+        if dialogs is not None:
+            self.dialog_table = without_descriptor(
+                DialogTable.create(str(directory / "dialogs.table"), dialogs.capacity)
+            )
+            self.dialog_table.reseed_dialog_id_generator(1)
+            self.profile_table = without_descriptor(DialogProfileTable.create(None, 1_000, 1_000))
+            self.subscription_table = without_descriptor(
+                LocationTable.create(str(directory / "subscriptions.table"), 2_000)
+            )
+        self.declared_rate_limits: dict[str, RateLimitPipeConfig] = {}
+        self.listeners = [address(text.partition("=")[0]) for text in listeners]
+        self.advertised_addresses = [address(text.rpartition("=")[2]) for text in listeners]
+        self.streams: tuple[Address, ...] = ()
+        for transport_name, _, text in (stream.partition(":") for stream in streams):
+            local, _, advertised = text.rpartition("=")
+            self.streams += (address(f"{local or advertised};transport={transport_name}"),)
+            self.advertised_addresses.append(address(f"{advertised};transport={transport_name}"))
+        self.domains = domains
+        self.script = script
+        self.transaction_capacity = transaction_capacity
+        self.names = names or {}
+        self.registrar_rules = RegistrarRules(
+            [*domains, *(listener.host for listener in self.listeners)], **{"expires_jitter": 0.0, **rules}
+        )
+        self.log = RecordingLog()
+        self.now = self.start_time = 1000.0
+        self.unreachable_addresses: set[Address] = set()
+        self.is_dns_delayed = False
+        self.trying_delay_s = 0.0  # no delay, so a test always gets the 100 Trying first
+        self.proxy_cores: list[ProxyCore] = []  # the last one is current
+        self.dns_queries: list[tuple[bytes, bytes, Callable[[Any], None]]] = []
+        self.start_worker()
+
+    @property
+    def core(self) -> ProxyCore:
+        """The `ProxyCore` of the current simulated worker.
+
+        `start_worker` replaces it to simulate a crash. Replaced cores stay referenced in
+        `proxy_cores`, so that their cleanup code never runs, just as in a killed process.
+        """
+        return self.proxy_cores[-1]
+
+    def start_worker(self) -> None:
+        """Start a fresh worker with no transaction state, as after a kill -9."""
+        self.layer = TransactionLayer(TimerConfig(), self.transaction_capacity)
+        is_multihomed = len(self.listeners) > 1
+        select_listeners = self._listeners_for if is_multihomed else None
+        identity = ServerIdentity(
+            self.listeners, self.domains, self.streams, self.advertised_addresses, select_listeners
+        )
+        self.worker = create_worker_context(
+            self.layer,
+            BranchAndRouteSigner(SIGNING_SECRET),
+            identity,
+            self.location,
+            self.registrar_rules,
+            self.counters,
+            self.log,
+            self.resolve,
+            181.0,
+        )
+        self.worker.features[Ratelimit] = Ratelimit(
+            self.rate_limit_table, self.declared_rate_limits, "TAILDROP", self.counters
+        )
+        if self.dialogs is not None:
+            tracker = self._create_dialog_tracker(self.dialogs, self.worker)
+            tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
+            set_dialog_tracker(self.worker, tracker)
+            self.bridged_calls = enable_bridging(self.worker, tracker)
+            enable_recording(self.worker)
+        self.worker.trying_delay_s = self.trying_delay_s
+        self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
+        install_policy(self.worker, self.core, self.script)
+        if self.dialogs is not None:
+            self.bridged_calls.resume_transfer_callback = partial(resume_transfer, self.core)
+        self.sync_clock()
+
+    def _listeners_for(self, destination: Address) -> int:
+        """Return the listeners that are in the same /24 network as `destination`, as a bitmask in
+        which bit N stands for `listeners[N]`.
+        """
+        network = destination.host.rpartition(b".")[0]
+        indexed = enumerate(self.listeners)
+        return sum(1 << i for i, address in indexed if network and address.host.startswith(network + b"."))
+
+    def _create_dialog_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
+        """Create the `DialogTracker` for the simulated `worker`, configured by the `[dialog]` section `settings`."""
+        profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
+        rules = build_dialog_tracking_settings(settings, node=self.node_id, timer_c=181)
+        store = DialogStore(
+            self.dialog_table, profiles, rules, worker.record_version_clock, self.counters, self.cluster
+        )
+        return DialogTracker(store)
+
+    def sync_clock(self) -> None:
+        """Set the worker's clocks to the simulated time `now`."""
+        self.worker.set_time(self.now, START_UNIX_TIME_MS + round((self.now - 1000.0) * 1000))
+
+    def resolve(self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]) -> None:
+        """Simulate the DNS lookup of a next hop, and pass the result to `callback`.
+
+        The addresses come from the constructor's `names` argument. The result is delivered at once,
+        unless `is_dns_delayed` is set; the test must then call `complete_dns_queries`. An IP
+        address is never delayed.
+        """
+        literal_address = hop_address_if_ip_literal(NextHop(host, port, transport))
+        if literal_address is not None:
+            callback(NextHopResult((literal_address,)))
+            return
+        self.dns_queries.append((host, transport, callback))
+        if not self.is_dns_delayed:
+            self.complete_dns_queries()
+
+    def complete_dns_queries(self) -> None:
+        """Complete all pending DNS queries."""
+        queries, self.dns_queries = self.dns_queries, []
+        for host, transport, callback in queries:
+            addresses = self.names.get(host, ())
+            if self.streams and transport in TRANSPORT_NAMES:
+                transport_id = TRANSPORT_NAMES.index(transport)
+                addresses = tuple(address_with_transport(address, transport_id) for address in addresses)
+            callback(NextHopResult(addresses, "" if addresses else "no such name"))
+
+    def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:
+        """Deliver a datagram to the proxy and return the messages it sends as a result."""
+        self.core.receive(data, source, listener)
+        return self.collect_sent_messages()
+
+    def collect_sent_messages(self) -> list[Sent]:
+        """Remove and return the messages that the proxy has queued for sending. A message to an
+        address in `unreachable_addresses` is not returned; its transaction gets a transport error
+        instead.
+        """
+        sent: list[Sent] = []
+        while self.layer.outbox:
+            outbox, self.layer.outbox = self.layer.outbox, []
+            for data, destination, listener, transaction in outbox:
+                if destination in self.unreachable_addresses:
+                    if transaction is not None:
+                        self.layer.apply_event_to_state_machine(transaction, TRANSPORT_ERROR_STIMULUS, None, self.now)
+                else:
+                    sent.append(Sent(self.now, data, destination, listener))
+        return sent
+
+    def wait(self, seconds: float) -> list[Sent]:
+        """Advance the simulated clock, firing timers on time; return the messages sent."""
+        end = self.now + seconds
+        sent: list[Sent] = []
+        while True:
+            deadline = self.layer.timers.next_deadline()
+            if deadline is None or deadline > end:
+                break
+            self.now = max(self.now, deadline)
+            self.sync_clock()
+            self.layer.timers.fire_due(self.now)
+            sent += self.collect_sent_messages()
+        self.now = end
+        self.sync_clock()
+        return sent
+
+    def transaction_and_timer_counts(self) -> tuple[int, int, int]:
+        """Return the numbers of server transactions, client transactions and timers."""
+        layer = self.layer
+        return len(layer.server_transactions), len(layer.client_transactions), len(layer.timers)
+
+    def count(self, name: str) -> int:
+        """Return the value of a statistic, given its OpenSIPS name."""
+        return self.process_table.counter_total(counter_ids.SHM_COLUMN_BY_COUNTER_NAME[name])
+
+
+class Sent:
+    """A datagram that the simulated proxy has sent, with its time, destination and listener, for tests to inspect."""
+
+    def __init__(self, at: float, data: bytes, to: Address, listener: int) -> None:
+        self.at = at
+        self.data = data
+        self.to = to
+        self.listener = listener
+
+    @property
+    def message(self) -> Message:
+        """The datagram parsed as a SIP message."""
+        return parse(self.data)
+
+    @property
+    def line(self) -> str:
+        """The message's start line without the SIP version: the method and Request-URI of a
+        request, or the status code and reason of a response.
+        """
+        message = self.message
+        if message.is_request:
+            return f"{message.method} {message.request_uri.decode()}"
+        return f"{message.status} {message.reason.decode()}"
+
+    @property
+    def destination(self) -> str:
+        """The address to which the datagram was sent, as "host:port"."""
+        return self.to.hostport.decode()
+
+    @property
+    def body(self) -> bytes:
+        """The message body."""
+        return self.message.body
+
+    def header(self, name: str) -> str | None:
+        """Return the first value of a header, or None if it is absent."""
+        values = self.message.named(name.encode())
+        return values[0].decode() if values else None
+
+    def __str__(self) -> str:
+        return f"{self.to.hostport.decode()} {self.line}"
+
+    __repr__ = __str__
+
+
+def address(text: str) -> Address:
+    """Parse host:port or [host]:port, with an optional `;transport=`, into an `Address`."""
+    if parsed := parse_hostport_with_uri_params(text.encode()):
+        return parsed
+    host, _, port = text.rpartition(":")
+    return Address.parse(host.encode(), int(port))

@@ -1,0 +1,605 @@
+"""Tests a policy without a network or a server: inject requests, inspect what is sent.
+
+    kit = PolicyKit("routing.py", domains=["example.com"])
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    trying, invite = kit.request("INVITE", "sip:bob@example.com")
+    kit.answer(invite, 486)
+
+With a configuration file, its domains, authentication, gateways, limits and media relays all apply.
+Data that would come from the database is passed as arguments:
+
+    kit = PolicyKit(settings="sipherd.toml", users={"alice": "secret"})
+    kit = PolicyKit("routing.py", settings="sipherd.toml", gateways={"lb:1": {"members": {...}}})
+
+The clock only moves with `advance`. docs/policy.md has a complete example.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+import sqlite3
+import sys
+import tempfile
+import textwrap
+import weakref
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import orjson
+
+from proxy.api.password_source import PolicyPasswordSource
+from proxy.api.policy_tasks import PolicyEventHandlers
+from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
+from proxy.core.async_operations import AsyncOperation
+from proxy.core.context import WorkerContext
+from proxy.errors import BadMessage, SipherdError
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.directory import UserDirectory
+from proxy.features.auth.nonce import DigestNonceIssuer
+from proxy.features.auth.result_cache import UserCache
+from proxy.features.auth.throttle import PasswordThrottle
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.lookups.http_lookup import (
+    LOOKUP_UNREACHABLE,
+    HttpLookup,
+    HttpLookupClient,
+    HttpResult,
+    failed_http_result,
+)
+from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
+from proxy.features.lookups.typed_columns import encode_sql_value_with_type
+from proxy.features.policy_tools.services import PolicyServices
+from proxy.limits.bounds import MAX_SQL_ROWS
+from proxy.shm.leaky_buckets import LeakyBuckets
+from proxy.shm.nonce_table import NonceTable
+from proxy.shm.policy_events import encode_event_json
+from proxy.shm.query_cache_table import QueryCacheTable
+from proxy.sip.address import Address
+from proxy.sip.grammar import as_bytes
+from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA
+from proxy.sip.headers import parse_contacts
+from proxy.sip.message import Message, parse
+from proxy.sip.patching import build_ack, build_cancel
+from proxy.sip.uri import parse_uri
+from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, encode_column_value
+from sipherd.testing.bytes_str_mixing import load_policy_with_bytes_str_checks
+from sipherd.testing.configured import (
+    FakeBans,
+    FakePolicyCounters,
+    LazyKeyValueTables,
+    apply_config,
+    fake_worker_options,
+    start_periodic_tasks,
+)
+from sipherd.testing.fake_gateways import FakeGateways
+from sipherd.testing.fake_tasks import FakeTasks
+from sipherd.testing.fake_trunks import FakeTrunks
+from sipherd.testing.fake_users import FakeUsers
+from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
+from sipherd.testing.tables import without_descriptor
+from workers.runtime.storage_client import StorageResult
+from workers.settings.file import load_config
+from workers.settings.routing_rules import build_auth_rules
+from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
+from workers.system.iso_times import parse_iso_time
+from workers.tables.users import WRONG_PASSWORD_BUCKETS
+
+CALLER = "192.0.2.1:5060"
+Headers = Mapping[str, str]
+
+
+class _FakeDatabase:
+    """In-memory database behind a policy's `sql_query`.
+
+    Fill it with `script`; set `away` to simulate an outage.
+    """
+
+    def __init__(self) -> None:
+        self.connection = sqlite3.connect(":memory:", check_same_thread=False)  # any thread may finalise it
+        weakref.finalize(self, self.connection.close)
+        self.away = False
+        self.asked: list[tuple[str, dict[str, object]]] = []
+
+    def script(self, statements: str) -> None:
+        """Run SQL statements such as CREATE TABLE and INSERT to fill the database."""
+        self.connection.executescript(statements)
+
+    def ask(self, kind: int, fields: FieldValues, pending: AsyncOperation, seconds: float) -> None:
+        """Run a policy's SQL query and complete the future `pending` with its result at once.
+
+        `kind` is the `QueryKind`, and `fields` holds the encoded statement and its values, which
+        are also recorded in `asked`. The timeout `seconds` is ignored.
+        """
+        _, statement, values = decode_sql_query(fields)
+        self.asked.append((statement, dict(values)))
+        is_change, is_typed = (kind == QueryKind.POLICY_SQL_WRITE, kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
+        pending.finish(self.answer(statement, dict(values), is_change, is_typed))
+
+    def answer(
+        self, statement: str, values: dict[str, object], changes: bool = False, is_typed: bool = False
+    ) -> StorageResult:
+        """Execute an SQL statement on the in-memory database, and return a `StorageResult` as the
+        storage process would.
+
+        Args:
+            values: The values of the statement's named placeholders.
+            changes: True if the statement is a write. The result is then the number of affected
+                rows.
+            is_typed: True to encode each value in the result together with its type.
+        """
+        if self.away:
+            return StorageResult(QueryStatus.UNAVAILABLE, [])
+        try:
+            cursor = self.connection.execute(statement, values)
+            if changes:
+                count: FieldValues = [b"%d" % cursor.rowcount]
+                return StorageResult(QueryStatus.ANSWERED, [[b"count"], count])
+            rows = cursor.fetchmany(MAX_SQL_ROWS + 1)
+        except sqlite3.Error:
+            return StorageResult(QueryStatus.FAILED, [])
+        if len(rows) > MAX_SQL_ROWS:
+            return StorageResult(QueryStatus.RESULT_TOO_LARGE, [])
+        encode = encode_sql_value_with_type if is_typed else encode_column_value
+        names: FieldValues = [column[0].encode() for column in cursor.description]
+        return StorageResult(QueryStatus.ANSWERED, [names, *([encode(item) for item in row] for row in rows)])
+
+
+DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
+_AUTH_TABLE_CAPACITY: Final = 1_000
+_DIGEST_PARAM_PATTERN: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
+
+
+def _install_users(worker: WorkerContext, passwords: Mapping[str, str], config: Config) -> FakeUsers:
+    """Give a worker a user directory that is backed by fake users, and return those."""
+    users = FakeUsers(dict(passwords), worker.registrar.rules.domains.default_domain.decode())
+    worker.features[UserDirectory] = UserDirectory(worker, None, users.run_directory_query, config.auth.use_domain)
+    return users
+
+
+def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path) -> None:
+    """Enable digest authentication in a `FakeWorker`, using the `[auth]` settings of `config`.
+
+    `users` replaces the subscriber database. The file of the user cache is created in
+    `directory`.
+    """
+    # Test users have plaintext passwords.
+    settings = config.auth.model_copy(update={"calculate_ha1": True})
+    config = config.model_copy(update={"auth": settings})
+    worker = fake_worker.worker
+    table = without_descriptor(QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY))
+    user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
+    send_query = PolicyPasswordSource(worker, users.ask).send_subscriber_query
+    worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
+    lifetime_ms = settings.nonce_lifetime * 1_000
+    worker.features[Authentication] = Authentication(
+        build_auth_rules(config, worker.server_identity.default_host),
+        DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source),
+        without_descriptor(
+            NonceTable.create(None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms)
+        ),
+        worker.features[UserLookup],
+    )
+    buckets = without_descriptor(LeakyBuckets.create(None, WRONG_PASSWORD_BUCKETS))
+    worker.features[PasswordThrottle] = PasswordThrottle(buckets)
+
+
+def is_digest_challenge(response: Message) -> bool:
+    """Return True for a digest challenge; a policy may also send 401 or 407 without one."""
+    header = {401: b"WWW-Authenticate", 407: b"Proxy-Authenticate"}.get(response.status)
+    return header is not None and bool(response.named(header))
+
+
+def credentials(challenge: Message, method: str, uri: str, user: str, password: str, nc: int = 1) -> str:
+    """Build the Authorization or Proxy-Authorization header line that responds to the 401 or 407
+    `challenge` (RFC 7616). MD5 is used if the challenge offers it. `nc` is the nonce count.
+    """
+    name = "Authorization" if challenge.status == 401 else "Proxy-Authorization"
+    header = b"WWW-Authenticate" if challenge.status == 401 else b"Proxy-Authenticate"
+    offers = [
+        {field: raw_value.strip(b'"') for field, raw_value in _DIGEST_PARAM_PATTERN.findall(value)}
+        for value in challenge.named(header)
+    ]
+    offer = next((item for item in offers if item.get(b"algorithm", b"MD5") == b"MD5"), offers[0])
+    realm, nonce = offer[b"realm"].decode(), offer[b"nonce"].decode()
+    algorithm = offer.get(b"algorithm", b"MD5").decode()
+    qop = offer.get(b"qop", b"").partition(b",")[0].decode()
+    digest = partial(_hex_digest, algorithm.removesuffix("-sess"))
+    ha1, ha2 = digest(f"{user}:{realm}:{password}"), f"{method}:{uri}"
+    if algorithm.endswith("-sess"):
+        ha1 = digest(f"{ha1}:{nonce}:kit")
+    if qop == "auth-int":
+        ha2 += f":{digest('')}"  # there is no body
+    # RFC 2617 §3.2.2 forbids these parameters unless the challenge offers qop.
+    qop_values, qop_params = f"{nc:08x}:kit:{qop}:", f'qop={qop}, nc={nc:08x}, cnonce="kit", '
+    response = digest(f"{ha1}:{nonce}:{qop and qop_values}{digest(ha2)}")
+    return (
+        f'{name}: Digest username="{user}", realm="{realm}", nonce="{nonce}", uri="{uri}", '
+        f'algorithm={algorithm}, {qop and qop_params}response="{response}"'
+    )
+
+
+def _hex_digest(algorithm: str, text: str) -> str:
+    """Return the hex digest of `text` with one of the RFC 8760 algorithms."""
+    name = {"SHA-256": "sha256", "SHA-512-256": "sha512_256"}.get(algorithm, "md5")
+    return hashlib.new(name, text.encode(), usedforsecurity=False).hexdigest()
+
+
+class FakeWebServers(HttpLookupClient):
+    """Fake HTTP servers for a policy's lookups; URLs not in `answers` are unreachable."""
+
+    def __init__(self) -> None:  # makes no real requests
+        self.answers: dict[str, tuple[int, bytes]] = {}
+        self.asked: list[tuple[str, bytes | None]] = []
+        self.headers: list[dict[str, str]] = []  # of each request in `asked`
+
+    def start_lookup(
+        self, url: str, body: bytes | None, content_type: str, seconds: float, now: float, headers: str = ""
+    ) -> HttpLookup:
+        """Record a policy's HTTP request in `asked`, and return a lookup that has already completed
+        with the response in `answers`. A URL that is not in `answers` fails as unreachable.
+        """
+        self.asked.append((url, body))
+        self.headers.append(dict(line.split(": ", 1) for line in headers.split("\r\n")[:-1]))
+        lookup = HttpLookup()
+        response = self.answers.get(url)
+        lookup.finish(HttpResult(*response) if response else failed_http_result(LOOKUP_UNREACHABLE))
+        return lookup
+
+
+def _dialog_settings_for_test(
+    settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
+) -> DialogSettings | None:
+    """Return the dialog settings for a test, or None if dialog tracking is off. Tracking is on if
+    `settings` enable it, if `profiles` is given, or if `is_needed` is True because another feature
+    depends on it.
+    """
+    options: dict[str, object] = {"capacity": DIALOG_CAPACITY}
+    if profiles is not None:
+        options["profiles"] = tuple(profiles)
+    is_enabled = settings.enabled or is_needed or profiles is not None
+    return settings.model_copy(update=options) if is_enabled else None
+
+
+def _report_bytes_mixed_with_str(log: RecordingLog, location: str, problem: str) -> None:
+    log.warning("bytes mixed with text", at=location, problem=problem)
+    print(f"{location}: {problem}", file=sys.stderr)
+
+
+def _build_datagram(head: list[str], body: bytes | str) -> bytes:
+    """Join header lines, Content-Length and a body into a datagram."""
+    data = as_bytes(body)
+    return as_bytes("\r\n".join([*head, f"Content-Length: {len(data)}", "", ""])) + data
+
+
+class PolicyKit:
+    """Test harness that runs a policy in a simulated proxy and plays the user agents.
+
+    `web.answers["http://..."] = (200, b"...")` sets the result of an HTTP lookup;
+    `database.script("CREATE TABLE ...; INSERT ...")` fills the database that the policy queries.
+    `users.settings["bob@example.com"] = {...}` sets the stored settings of a user, and shows what `change` stored.
+    Tasks really run, unless `tasks["name"] = function` sets a stand-in; `tasks.calls` lists their calls.
+    """
+
+    def __init__(
+        self,
+        script: str | Path | None = None,
+        *,
+        settings: str | Path | None = None,
+        domains: Sequence[str] | None = None,
+        listeners: Sequence[str] | None = None,
+        names: Mapping[str, Sequence[str]] | None = None,
+        users: Mapping[str, str] | None = None,
+        profiles: Sequence[str] | None = None,
+        gateways: Mapping[str, Mapping[str, Any]] | None = None,
+        routes: Mapping[str, Sequence[str]] | None = None,
+    ) -> None:
+        """Load a policy into a simulated proxy.
+
+        `settings` is a configuration file; the other arguments add to it or override it. `names`
+        maps DNS host names to addresses with ports. `users` maps "name@domain", or a name for every
+        domain, to a password and enables authentication.
+        `profiles` names per-value dialog profiles and enables dialog
+        tracking. `gateways` defines gateway sets by name, as in [gateways], and also enables dialog
+        tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
+        """
+        config = Config() if settings is None else load_config(Path(settings))
+        options = {} if settings is None else fake_worker_options(config)
+        if domains is not None:
+            options["domains"] = tuple(domain.encode() for domain in domains)
+        if listeners is not None:
+            options["listeners"] = tuple(listeners)
+        directory = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
+        self._finalizer = weakref.finalize(self, shutil.rmtree, directory, True)
+        policy, checker = load_policy_with_bytes_str_checks(Path(script or config.routing.script))
+        self.world = FakeWorker(
+            directory,
+            policy,
+            names={
+                name.encode(): tuple(address(item) for item in addresses) for name, addresses in (names or {}).items()
+            },
+            dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
+            **options,
+        )
+        self.users = _install_users(self.world.worker, users or {}, config)
+        self._trunks = FakeTrunks(self.world.worker, self.users, config.auth.use_domain)
+        if users is not None or config.auth.enabled or self.world.script.find_password:
+            enable_authentication(self.world, self.users, config, directory)
+        sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
+        self._gateways = FakeGateways(self.world, sets, routes or {})
+        self._address_table_rows: list[list[bytes | None]] = []
+        self._dialplan_rows: list[list[bytes | None]] = []
+        self._install_fakes(directory, None if settings is None else config.metrics.counters)
+        if settings is not None:
+            apply_config(config, self.world, directory, self.web.answers)
+        start_periodic_tasks(self.world)
+        checker.on_problem = partial(_report_bytes_mixed_with_str, self.world.log)
+        self._policy_tasks = PolicyEventHandlers(self.world.worker)
+        self._policy_tasks.set_handlers(policy.on_start, policy.on_event)
+        self._request_serial = 0
+        self._callees_by_call_id_and_port: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
+        self._sent_invites: list[tuple[Message, Address, int]] = []
+
+    def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
+        """Give the policy fake HTTP servers, SQL database, source bans, custom counters and key-value tables.
+
+        `directory` is where the tables' files are created. `counters` lists the allowed counter
+        names; None allows any name.
+        """
+        worker = self.world.worker
+        self.web = worker.features[HttpLookupClient] = FakeWebServers()
+        self.tasks = FakeTasks(worker, self.world.script)
+        self.database = _FakeDatabase()
+        worker.features[PolicySqlClient] = PolicySqlClient(self.database.ask, worker.counters, worker.log)
+        services = worker.features[PolicyServices]
+        self.banned = services.bans = FakeBans()
+        self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
+        services.tables = LazyKeyValueTables(worker, directory)
+
+    # -- test set-up ----------------------------------------------------------------------------
+
+    def register(self, aor: str, contact: str, *, source: str = "", q: str = "", path: str = "") -> None:
+        """Add a binding to the location table without running the policy."""
+        lines = [f"Contact: <{contact}>" + (f";q={q}" if q else ""), "Expires: 3600"]
+        lines += [f"Path: {path}", "Supported: path"] if path else []
+        domain = aor.rpartition("@")[2]
+        source_address = source or parse_uri(contact.encode()).hostport.decode()
+        if ":" not in source_address.rpartition("]")[2]:
+            source_address += f":{SIP_PORT}"
+        message = parse(self._build_request("REGISTER", f"sip:{domain}", aor, aor, source_address, lines))
+        worker = self.world.worker
+        listener = worker.server_identity.listeners[0].hostport
+        result = worker.registrar.save(message, address(source_address), listener, worker.wall_ms)
+        if result.status != 200:
+            raise SipherdError(f"{contact} cannot be registered: {result.reason.decode()}")
+
+    def set_time(self, when: datetime | str) -> None:
+        """Set what `now()` returns, as a datetime or in ISO 8601; without a time zone, it is UTC.
+
+        `advance` moves it on. The jump itself expires no registration and fires no timer.
+        """
+        moment = parse_iso_time(when) if isinstance(when, str) else when
+        unix_ms = round(1_000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp())
+        self.world.worker.features[PolicyServices].clock_offset_ms = unix_ms - self.world.worker.wall_ms
+
+    def add_address(self, group: int, network: str, *, info: str = "", port: int = 0) -> None:
+        """Add a row to the `address` table: a network such as 192.0.2.0/24, or one address."""
+        ip, _, mask = network.partition("/")
+        bits = mask or ("128" if ":" in ip else "32")
+        row = [str(group), ip, bits, str(port), "any", None, info]
+        self._address_table_rows.append([None if item is None else item.encode() for item in row])
+        self.world.worker.features[AddressGroups].replace_entries(self._address_table_rows)
+
+    def add_trunk(
+        self, user: str, *, addresses: Sequence[str] = (), contacts: Sequence[str] = (), numbers: Sequence[str] = ()
+    ) -> None:
+        """Make `user`, written as name@domain, a PBX account with source addresses, fixed contacts and numbers.
+
+        A number that ends in `*` is a block. A user who is not in `users` is created without a password.
+        """
+        self._trunks.add(user, addresses, contacts, numbers)
+
+    def add_rule(self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = "") -> None:
+        """Add a number translation rule to the simulated `dialplan` table. `match` is a regular
+        expression, `replacement` is its substitution, and `plan` is the dial plan ID (`dpid`).
+        """
+        row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
+        self._dialplan_rows.append([None if item is None else item.encode() for item in row])
+        self.world.worker.features[PolicyServices].dialplan.replace_rules(self._dialplan_rows)
+
+    def gateway(
+        self, name: str, *, up: bool | None = None, enabled: bool | None = None, calls: int | None = None
+    ) -> None:
+        """Mark a gateway as up or down, enable or disable it, or set its number of calls."""
+        self._gateways.set_gateway_state(name, up, enabled, calls)
+
+    # -- incoming messages ----------------------------------------------------------------------
+
+    def receive(self, text: str | bytes, *, source: str = CALLER, listener: int = 0) -> list[Sent]:
+        """Deliver a raw SIP message, as copied from a trace, and return what the proxy sends.
+
+        For a str, the line endings and the final blank line are corrected.
+        """
+        data = text if isinstance(text, bytes) else as_datagram(text)
+        return self._send(data, address(source), listener)
+
+    def request(
+        self,
+        method: str,
+        uri: str,
+        *,
+        caller: str = "sip:alice@example.com",
+        to: str = "",
+        source: str = CALLER,
+        headers: Headers | None = None,
+        body: bytes | str = b"",
+        password: str = "",
+        listener: int = 0,
+    ) -> list[Sent]:
+        """Send a well-formed out-of-dialog request and return what the proxy sends.
+
+        With `password`, the request is repeated with credentials if it is challenged.
+        """
+        lines = [f"{name}: {value}" for name, value in (headers or {}).items()]
+        if method == "INVITE" and not any(name.lower() == "contact" for name in headers or {}):
+            user = caller.partition(":")[2].partition("@")[0]
+            lines.append(f"Contact: <sip:{user}@{source}>")
+        data = self._build_request(method, uri, caller, to or uri, source, lines, body)
+        sent = self.receive(data, source=source, listener=listener)
+        if password and sent and is_digest_challenge(sent[-1].message):
+            user = caller.partition(":")[2].partition("@")[0]
+            lines.append(credentials(sent[-1].message, method, uri, user, password))
+            data = self._build_request(method, uri, caller, to or uri, source, lines, body)
+            sent = self.receive(data, source=source, listener=listener)
+        return sent
+
+    def answer(
+        self, sent: Sent, status: int, reason: str = "", *, headers: Headers | None = None, body: bytes | str = b""
+    ) -> list[Sent]:
+        """Act as the callee: respond to `sent`, a request that the proxy has forwarded. Return the
+        messages that the proxy sends as a result.
+        """
+        request = sent.message
+        to = (request.header(TO) or b"").decode()
+        if not request.to_tag and status > 100:
+            to += f";tag={self._callee_to_tag(request, sent.to)}"
+        lines = [f"SIP/2.0 {status} {reason or 'Answer'}"]
+        lines += [f"Via: {value.decode()}" for value in request.values(VIA)]
+        lines += [f"Record-Route: {value.decode()}" for value in request.headers(RECORD_ROUTE)]
+        lines += [f"From: {(request.header(FROM) or b'').decode()}", f"To: {to}"]
+        lines += [f"Call-ID: {request.call_id.decode()}"]
+        lines += [f"CSeq: {request.cseq} {request.method}"]
+        lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
+        if 100 < status < 300 and not any(name.lower() == "contact" for name in headers or {}):
+            lines.append(f"Contact: <{request.request_uri.decode()}>")
+        return self._deliver(_build_datagram(lines, body), sent.to, sent.listener)
+
+    def hang_up(self) -> list[Sent]:
+        """Send a CANCEL for the last INVITE and return what the proxy sends."""
+        invite, source, listener = self._sent_invites[-1]
+        return self._deliver(build_cancel(invite), source, listener)
+
+    def follow_up(self, answer: Sent, method: str, *, listener: int = 0) -> list[Sent]:
+        """Send an in-dialog request, such as ACK or BYE, from the caller that got the 2xx `answer`."""
+        message = answer.message
+        routes = [value.decode() for value in message.values(RECORD_ROUTE)][::-1]
+        target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
+        self._request_serial += 1
+        cseq = message.cseq if method == "ACK" else message.cseq + self._request_serial
+        lines = [
+            f"{method} {target} SIP/2.0",
+            build_via_line(answer.to, self._request_serial),
+            "Max-Forwards: 70",
+            *(f"Route: {route}" for route in routes),
+            f"From: {(message.header(FROM) or b'').decode()}",
+            f"To: {(message.header(TO) or b'').decode()}",
+            f"Call-ID: {message.call_id.decode()}",
+            f"CSeq: {cseq} {method}",
+            "Content-Length: 0",
+        ]
+        text = "\r\n".join([*lines, "", ""])
+        return self._send(text.encode(), answer.to, listener)
+
+    def advance(self, seconds: float) -> list[Sent]:
+        """Advance the clock, firing timers on time, and return what the proxy sends."""
+        self._policy_tasks.run_start_handlers()
+        return self._ack_failures(self.world.collect_sent_messages() + self.world.wait(seconds))
+
+    def event(self, name: str, /, **data: object) -> list[Sent]:
+        """Pass an event to the policy's `on_event` handlers and return what the proxy sends."""
+        self._policy_tasks.run_start_handlers()
+        self._policy_tasks.on_event(encode_event_json(name, self.world.worker.wall, 1, orjson.dumps(data)))
+        return self.world.collect_sent_messages()
+
+    # -- results --------------------------------------------------------------------------------
+
+    def count(self, statistic: str) -> int:
+        """Return the value of a statistic, such as `sipherd:policy_errors`."""
+        group, _, name = statistic.partition(":")
+        return self._policy_counters[name] if group == "policy" else self.world.count(statistic)
+
+    @property
+    def log(self) -> list[str]:
+        """The lines that the simulated proxy has logged, each as a string with the log message and its fields."""
+        return [f"{event} {fields}" for _, event, fields in self.world.log.events]
+
+    def _callee_to_tag(self, request: Message, destination: Address) -> str:
+        """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
+        callees = self._callees_by_call_id_and_port.setdefault((request.call_id, destination.port), [])
+        callee = (destination.host, request.request_uri)
+        if callee not in callees:
+            callees.append(callee)
+        callee_index = callees.index(callee)
+        return f"callee-{destination.port}-{callee_index + 1}" if callee_index else f"callee-{destination.port}"
+
+    def _send(self, data: bytes, source: Address, listener: int) -> list[Sent]:
+        """Deliver a request, remembering INVITEs for a later CANCEL or ACK."""
+        if data.startswith(b"INVITE "):
+            with suppress(BadMessage):  # a malformed INVITE gets neither CANCEL nor ACK
+                self._sent_invites.append((parse(data), source, listener))
+        return self._deliver(data, source, listener)
+
+    def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
+        self._policy_tasks.run_start_handlers()
+        if source.transport != UDP and not listener:
+            listener = self.world.worker.server_identity.find_compatible_listener(source, 0)
+        return self._ack_failures(self.world.deliver(data, source, listener))
+
+    def _ack_failures(self, sent: list[Sent]) -> list[Sent]:
+        """Send the caller's ACK for each INVITE failure response in `sent`, and return `sent`."""
+        for datagram in sent:
+            try:
+                message = datagram.message
+            except BadMessage:  # a 400 echoes the malformed headers
+                continue
+            if message.is_request or message.status < 300 or message.cseq_method != "INVITE":
+                continue
+            for invite, source, listener in self._sent_invites:
+                if invite.branch == message.branch:
+                    self.world.deliver(build_ack(invite, message), source, listener)
+        return sent
+
+    def _build_request(
+        self, method: str, uri: str, caller: str, to: str, source: str, lines: list[str], body: bytes | str = b""
+    ) -> bytes:
+        self._request_serial += 1
+        serial = self._request_serial
+        default_headers = {
+            "Max-Forwards": "70",
+            "From": f"<{caller}>;tag=kit{serial}",
+            "To": f"<{to}>",
+            "Call-ID": f"kit-{serial}",
+            "CSeq": f"{serial} {method}",
+        }
+        given_names = {line.partition(":")[0].lower() for line in lines}
+        head = [
+            f"{method} {uri} SIP/2.0",
+            build_via_line(address(source), serial),
+            *(f"{name}: {value}" for name, value in default_headers.items() if name.lower() not in given_names),
+            *lines,
+        ]
+        return _build_datagram(head, body)
+
+
+def build_via_line(sender: Address, branch_number: int) -> str:
+    """Build the Via header line for a request from the address `sender`. `branch_number` makes the
+    branch parameter unique.
+    """
+    transport, hostport = (TRANSPORT_NAMES[sender.transport].decode().upper(), sender.hostport.decode())
+    return f"Via: SIP/2.0/{transport} {hostport};branch=z9hG4bK-kit-{branch_number};rport"
+
+
+def as_datagram(text: str) -> bytes:
+    """Convert a possibly indented message with LF line endings into a SIP datagram."""
+    lines = textwrap.dedent(text).lstrip("\n").replace("\r\n", "\n")
+    head, blank, body = lines.partition("\n\n")
+    if not blank:
+        head = head.rstrip("\n")
+    return head.replace("\n", "\r\n").encode() + b"\r\n\r\n" + body.replace("\n", "\r\n").encode()

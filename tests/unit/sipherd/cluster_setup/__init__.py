@@ -1,0 +1,1 @@
+"""Tests of sipherd/cluster_setup."""

@@ -1,0 +1,199 @@
+"""`sipherd setup`, below a temporary root directory whose systemd only records the commands."""
+
+from __future__ import annotations
+
+import ssl
+
+import pytest
+
+from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
+from proxy.errors import SipherdError
+from sipherd.cluster_setup import first_node
+from sipherd.cluster_setup.host_setup import HostSetup
+from tests.support.workers.systemd_root import SystemdRoot
+from workers.settings.file import load_config
+from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
+from workers.settings.service_warnings import find_service_warnings
+
+RELAY_FILE = "etc/rtpengine/rtpengine.conf"
+DEBIAN_RELAY = (
+    "[rtpengine]\n# interface = 1.2.3.4\ninterface = any\nlisten-ng = localhost:2223\n\n[other]\ninterface = x\n"
+)
+FILE_PARTS = ("keys", "database", "relay", "rotation", "backup")
+
+
+class Machine(SystemdRoot):
+    """A machine with the tutorial's two files, and with rtpengine as Debian installs it."""
+
+    def __init__(self, root):
+        self.path, self.commands = root / "etc/sipherd/sipherd.toml", []
+        super().__init__(root, self.path)
+        text = tutorial_config().replace("/var/lib", f"{root}/var/lib").replace("192.0.2.10", "127.0.0.1")
+        self.write("etc/sipherd/sipherd.toml", text)
+        self.write("etc/sipherd/routing.py", tutorial_policy())
+        self.write("lib/systemd/system/rtpengine-daemon.service", "[Service]\nExecStart=/usr/bin/rtpengine\n")
+        self.write(RELAY_FILE, DEBIAN_RELAY)
+        (root / "var/lib/sipherd").mkdir(parents=True)
+
+    def control(self, *arguments):
+        self.commands.append(f"{arguments[0]} {arguments[-1]}")
+        if arguments[0] == "enable":
+            self.write(f"run/systemd/units/invocation:{arguments[-1]}".removesuffix(".timer"))  # timers have none
+            self.write(f"etc/systemd/system/multi-user.target.wants/{arguments[-1]}")
+
+    def set_up(self, *parts, rtp_address=""):
+        """Return the changes that the command reports."""
+        changes, self.warnings = [], []
+        HostSetup(self.path, self, changes.append, self.warnings.append, rtp_address).run(parts)
+        return changes
+
+    def edit(self, old, new):
+        assert old in self.path.read_text()
+        self.path.write_text(self.path.read_text().replace(old, new))
+
+    def read(self, name):
+        return (self.root / name).read_text()
+
+    def list_service_warnings(self):
+        return list(find_service_warnings(load_config(self.path), self))
+
+
+@pytest.fixture
+def machine(tmp_path):
+    return Machine(tmp_path)
+
+
+@pytest.fixture
+def prepared(machine):
+    machine.set_up("keys")
+    return machine
+
+
+def test_tutorials_files_become_a_complete_machine_once(machine):
+    assert machine.set_up()
+    config = load_config(machine.path)
+    assert (config.node.secret in PUBLIC_EXAMPLE_SECRETS, config.media.rtpengine) == (False, ("127.0.0.1:2223",))
+    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(config.tls.certificate, config.tls.key)
+    assert not config.tls.key.stat().st_mode & 0o007
+    assert (machine.root / "var/lib/sipherd/sipherd.db").exists()
+    assert f'"{config.dialog.cdr_file}" {{' in machine.read("etc/logrotate.d/sipherd")
+    assert machine.read(RELAY_FILE) == DEBIAN_RELAY.replace("]\n", "]\nlog-level = 5\n", 1).replace(
+        "any\nlisten-ng = localhost", "127.0.0.1\nlisten-ng = 127.0.0.1"
+    )
+    assert [each for each in machine.commands if not each.startswith("daemon-reload")] == [
+        "restart rtpengine-daemon.service",
+        *(f"enable {unit}" for unit in ("rtpengine-daemon.service", "sipherd-backup.timer", "sipherd.service")),
+    ]
+    machine.commands.clear()
+    assert (machine.set_up(*FILE_PARTS), machine.commands, machine.list_service_warnings()) == ([], [], [])
+
+
+@pytest.mark.parametrize("name", ["rtp-ports.conf", "rtpengine-restart.conf"])
+@pytest.mark.parametrize("relay", ["127.0.0.1:2223", "1 == udp:localhost:2223=2"])
+def test_missing_drop_in_is_reported_until_the_relay_is_set_up(prepared, name, relay):
+    prepared.edit("[auth]", f'[media]\nrtpengine = ["{relay}"]\n[auth]')
+    prepared.set_up("relay")
+    (prepared.root / "etc/systemd/system/rtpengine-daemon.service.d" / name).unlink()
+    (warning,) = prepared.list_service_warnings()
+    assert f"drop-in {name}, " in warning
+    prepared.commands.clear()
+    prepared.set_up("relay")
+    assert "restart rtpengine-daemon.service" in prepared.commands
+    assert not prepared.list_service_warnings()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "rtp_address", "is_restarted"),
+    [
+        ("log-level = 5\n", "", "", False),
+        ("\n", "\r\n", "", False),
+        ("interface = ", "interface=", "127.0.0.1", False),
+        ("", "", "10.0.0.3", True),
+        ("listen-ng = 127.0.0.1:2223", "listen-ng = 127.0.0.1:2224", "", True),
+    ],
+)
+def test_working_relay_is_restarted_only_for_another_address(prepared, old, new, rtp_address, is_restarted):
+    prepared.set_up("relay")
+    assert old in prepared.read(RELAY_FILE)
+    prepared.write(RELAY_FILE, prepared.read(RELAY_FILE).replace(old, new))
+    prepared.commands.clear()
+    prepared.set_up("relay", rtp_address=rtp_address)
+    assert ("restart rtpengine-daemon.service" in prepared.commands) == is_restarted
+    assert "log-level = 5" in prepared.read(RELAY_FILE)
+
+
+def test_drop_in_that_the_operator_has_emptied_causes_no_restart(prepared):
+    prepared.set_up("relay")
+    prepared.write("etc/systemd/system/rtpengine-daemon.service.d/rtp-ports.conf", "")
+    prepared.commands.clear()
+    assert (prepared.set_up("relay"), prepared.commands) == ([], [])
+
+
+def test_relay_on_another_machine_is_neither_reported_nor_set_up(prepared):
+    prepared.edit("[auth]", '[media]\nrtpengine = ["198.51.100.77:2223"]\n[auth]')
+    prepared.set_up()
+    assert (prepared.read(RELAY_FILE), prepared.list_service_warnings()) == (DEBIAN_RELAY, [])
+    with pytest.raises(SipherdError, match="no relay on this machine"):
+        prepared.set_up("relay")
+
+
+def test_relay_that_restores_sessions_from_redis_keeps_its_ports_and_its_password_private(prepared):
+    prepared.write(RELAY_FILE, "[rtpengine]\nredis = 127.0.0.1:6379/5\n")
+    (prepared.root / RELAY_FILE).chmod(0o600)
+    assert not any("rtp-ports" in line for line in prepared.set_up("relay") + prepared.list_service_warnings())
+    assert (prepared.root / RELAY_FILE).stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+@pytest.mark.parametrize(
+    ("interface", "listener", "option", "expected"),
+    [
+        ("any", "127.0.0.1:5060=198.51.100.9:5060", "", "127.0.0.1!198.51.100.9"),
+        ("a/10.0.0.1;b/10.0.0.2", "127.0.0.1:5060", "", "a/10.0.0.1;b/10.0.0.2"),
+        ("10.0.0.1", "127.0.0.1:5060", "10.0.0.3", "10.0.0.3"),
+    ],
+)
+def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, listener, option, expected):
+    prepared.write(RELAY_FILE, f"[rtpengine]{newline}  interface={interface} {newline}")
+    prepared.edit("127.0.0.1:5060", listener)
+    prepared.set_up("relay", rtp_address=option)
+    lines = prepared.read(RELAY_FILE).replace(" ", "").splitlines()
+    assert [line for line in lines if "interface" in line] == [f"interface={expected}"]
+
+
+@pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
+def test_keys_in_use_are_never_replaced(machine, existing):
+    machine.write(f"etc/sipherd/{existing}", "the operator's")
+    machine.edit("[auth]", "[cluster]\n[auth]")
+    assert machine.set_up("keys") == []
+
+
+def test_published_secret_of_a_running_single_node_is_replaced(machine):
+    machine.enable_now("sipherd")
+    machine.set_up("keys")
+    assert load_config(machine.path).node.secret not in PUBLIC_EXAMPLE_SECRETS
+
+
+def test_configuration_that_systemd_does_not_run_leaves_the_machine_alone(machine):
+    machine.write("lib/systemd/system/sipherd.service", "[Service]\nExecStart=sipherd run -c /etc/other.toml\n")
+    machine.set_up()
+    assert (machine.commands, machine.read(RELAY_FILE)) == ([], DEBIAN_RELAY)
+    assert "left out: relay, rotation, backup, services" in machine.warnings[0]
+    for part, message in (("relay", "does not run"), ("relays", "choose from keys")):
+        with pytest.raises(SipherdError, match=message):
+            machine.set_up(part)
+
+
+def test_pair_gets_the_helper_whose_resets_pass_a_nat(prepared, monkeypatch):
+    monkeypatch.setattr(first_node, "SystemdUnits", lambda: prepared)
+    prepared.write("lib/systemd/system/keepalived.service")
+    prepared.write("lib/systemd/system/sipherd-reset.service")
+    keepalived_file = prepared.root / "etc/keepalived/keepalived.conf"
+    first_node.init_cluster(prepared.path, ["127.0.0.1", "198.51.100.77"], "127.0.0.100", keepalived_file)
+    assert prepared.is_enabled("sipherd-reset.service")
+    prepared.commands.clear()
+    (prepared.root / "etc/systemd/system/multi-user.target.wants/sipherd-reset.service").unlink(missing_ok=True)
+    assert len(prepared.list_service_warnings()) == 1
+    prepared.set_up("services")
+    units = ["sipherd-reset", "sipherd", "sipherd-health", "keepalived"]
+    assert (prepared.commands, prepared.list_service_warnings()) == ([f"enable {unit}.service" for unit in units], [])

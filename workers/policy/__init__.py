@@ -1,0 +1,1 @@
+"""Compiles, loads and checks the policy, the operator's routing script."""

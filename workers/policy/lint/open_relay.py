@@ -1,0 +1,222 @@
+"""Lint check for open relays: `relay()` calls that a forged in-dialog request can reach.
+
+A request is in-dialog as soon as its To header has a tag, which any sender can invent. This module
+follows the policy's control flow for such a request from an unauthenticated, unknown source. Where
+a condition cannot be evaluated, both branches are followed.
+
+Only the first policy API needs it, because the server rejects such a request before any decorated handler runs.
+"""
+
+from __future__ import annotations
+
+import ast
+import operator
+from collections.abc import Callable
+from typing import Any, Final
+
+from workers.policy.lint.analysis import API_REQUEST_CLASSES, ScriptAnalysis
+from workers.policy.lint.api_types import FunctionNode
+
+_UNKNOWN_VALUE: Final = object()
+_UNTRUSTED_SOURCE_SENTINEL: Final = object()  # differs from every address that the policy names
+# What the attributes and methods of `Request` return for the forged request.
+_SIMULATED_REQUEST_ATTRIBUTES: Final[dict[str, object]] = {
+    "in_dialog": True,
+    "came_by_our_route": False,
+    "is_for_us": False,
+    "dialog": None,
+    "gateway": None,
+    "peer_names": (),
+    "source": _UNTRUSTED_SOURCE_SENTINEL,
+    "source_group": -1,
+    "authorize": None,
+    "check_source_address": None,
+}
+_FUNCTION_BY_COMPARISON_OPERATOR: Final[dict[type, Callable[[Any, Any], object]]] = {
+    ast.Eq: operator.eq,
+    ast.NotEq: operator.ne,
+    ast.Is: operator.is_,
+    ast.IsNot: operator.is_not,
+    ast.Lt: operator.lt,
+    ast.LtE: operator.le,
+    ast.Gt: operator.gt,
+    ast.GtE: operator.ge,
+}
+
+_ValuesByVariableName = dict[str, object]
+
+
+def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
+    """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
+    if not analysis.are_handlers_found_by_name:
+        return []
+    tracer = _RelayPathTracer(analysis)
+    for node in analysis.sources[0].tree.body:
+        if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
+            tracer.trace_return_values(node)
+    return list(tracer.open_relays)
+
+
+class _RelayPathTracer:
+    """Simulates a policy on a forged in-dialog request, without running it, and records the
+    `relay()` calls that the request can reach.
+    """
+
+    def __init__(self, analysis: ScriptAnalysis) -> None:
+        self._policy_analysis = analysis
+        self._return_values_by_function: dict[FunctionNode, list[object]] = {}
+        self._return_value_stack: list[list[object]] = []  # return values of the functions being traced
+        self.open_relays: dict[ast.Call, None] = {}
+
+    def trace_return_values(self, function: FunctionNode) -> list[object]:
+        """Simulate a policy function and return the values that it can return; the list is empty if
+        it always raises.
+        """
+        if function not in self._return_values_by_function:
+            self._return_values_by_function[function] = [_UNKNOWN_VALUE]  # for recursive calls
+            self._return_value_stack.append([])
+            falls_through = self._trace_block(function.body, {})
+            self._return_values_by_function[function] = self._return_value_stack.pop() + (
+                [None] if falls_through else []
+            )
+        return self._return_values_by_function[function]
+
+    def _trace_block(self, block: list[ast.stmt], variables: _ValuesByVariableName) -> bool:
+        """Simulate a block of policy statements. Return True if execution can reach the end of the block."""
+        return all(self._trace_statement(statement, variables) for statement in block)
+
+    def _trace_statement(self, statement: ast.stmt, variables: _ValuesByVariableName) -> bool:
+        match statement:
+            case ast.If(test=test, body=body, orelse=orelse):
+                truth = _static_truth_value(self._evaluate(test, variables))
+                blocks = [body, orelse] if truth is None else [body if truth else orelse]
+                return self._trace_alternatives(blocks, variables)
+            case ast.Return(value=value):
+                result = None if value is None else self._evaluate(value, variables)
+                self._return_value_stack[-1].append(result)
+                return False
+            case ast.Raise():
+                return False
+            case ast.Assign(targets=[ast.Name(id=name)], value=value):
+                variables[name] = self._evaluate(value, variables)
+            case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
+                self._evaluate(call, variables)
+                function = self._policy_analysis.resolve_called_function(call)
+                return function is None or bool(self.trace_return_values(function))
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                pass
+            case _:
+                self._trace_compound_statement(statement, variables)
+        return True
+
+    def _trace_compound_statement(self, node: ast.AST, variables: _ValuesByVariableName) -> None:
+        """Simulate a loop, `try`, `match` or other compound statement of the policy, assuming that
+        each of its blocks may or may not run.
+        """
+        for _, field in ast.iter_fields(node):
+            parts = field if isinstance(field, list) else [field]
+            if parts and isinstance(parts[0], ast.stmt):
+                self._trace_alternatives([parts, []], variables)
+                continue
+            for part in parts:
+                if isinstance(part, ast.expr):
+                    self._evaluate(part, variables)
+                elif isinstance(part, ast.AST):
+                    self._trace_compound_statement(part, variables)
+
+    def _trace_alternatives(self, blocks: list[list[ast.stmt]], variables: _ValuesByVariableName) -> bool:
+        """Simulate alternative blocks, such as the branches of an `if`. Afterwards, a variable has
+        a known value only if all blocks that continue agree on it.
+        """
+        outcomes = [dict(variables) for _ in blocks]
+        continuing = [item for block, item in zip(blocks, outcomes, strict=True) if self._trace_block(block, item)]
+        for name in {name for item in continuing for name in item}:
+            variables[name] = _value_if_all_equal([item.get(name, _UNKNOWN_VALUE) for item in continuing])
+        return bool(continuing)
+
+    def _evaluate(self, node: ast.expr, variables: _ValuesByVariableName) -> object:
+        match node:
+            case ast.Constant(value=constant):
+                return constant
+            case ast.Name(id=name, ctx=ast.Load()) if name in variables:
+                return variables[name]
+            case ast.Name(id=name, ctx=ast.Store()):
+                variables[name] = _UNKNOWN_VALUE
+            case ast.Name():
+                constant_value = self._policy_analysis.static_value(node)
+                return constant_value if isinstance(constant_value, int) else _UNKNOWN_VALUE
+            case ast.Await(value=value):
+                return self._evaluate(value, variables)
+            case ast.NamedExpr(target=ast.Name(id=name), value=value):
+                variables[name] = self._evaluate(value, variables)
+                return variables[name]
+            case ast.UnaryOp(op=ast.Not(), operand=operand):
+                truth = _static_truth_value(self._evaluate(operand, variables))
+                return _UNKNOWN_VALUE if truth is None else not truth
+            case ast.BoolOp():
+                return self._evaluate_bool_op(node, variables)
+            case ast.Compare(left=left, ops=[comparison], comparators=[right]):
+                operands = self._evaluate(left, variables), self._evaluate(right, variables)
+                return _evaluate_comparison(comparison, *operands)
+            case ast.Attribute(value=owner, attr=name):
+                if self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES:
+                    return _SIMULATED_REQUEST_ATTRIBUTES.get(name, _UNKNOWN_VALUE)
+                if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
+                    return _UNTRUSTED_SOURCE_SENTINEL
+            case ast.Call():
+                return self._evaluate_call(node, variables)
+            case _:
+                self._trace_compound_statement(node, variables)
+        return _UNKNOWN_VALUE
+
+    def _evaluate_bool_op(self, node: ast.BoolOp, variables: _ValuesByVariableName) -> object:
+        short_circuit_value = isinstance(node.op, ast.Or)
+        is_certain, value = True, _UNKNOWN_VALUE
+        for operand in node.values:
+            value = self._evaluate(operand, variables)
+            if _static_truth_value(value) is short_circuit_value:
+                return value if is_certain else short_circuit_value
+            is_certain &= value is not _UNKNOWN_VALUE
+        return value if is_certain else _UNKNOWN_VALUE
+
+    def _evaluate_call(self, call: ast.Call, variables: _ValuesByVariableName) -> object:
+        for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
+            self._evaluate(argument, variables)
+        if function := self._policy_analysis.resolve_called_function(call):
+            return _value_if_all_equal(self.trace_return_values(function))
+        if self._is_relay_without_targets(call):
+            self.open_relays[call] = None
+        result = self._evaluate(call.func, variables)
+        if result is _UNTRUSTED_SOURCE_SENTINEL and ast.unparse(call.func).endswith("startswith"):
+            return False
+        return result
+
+    def _is_relay_without_targets(self, call: ast.Call) -> bool:
+        match call.func:
+            case ast.Attribute(value=owner, attr="relay") if (
+                self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES
+            ):
+                routing_keywords = ("targets", "next_hop", None)
+                routing_arguments = [item.value for item in call.keywords if item.arg in routing_keywords]
+                return all(ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments))
+        return False
+
+
+def _static_truth_value(value: object) -> bool | None:
+    return None if value is _UNKNOWN_VALUE else bool(value)
+
+
+def _value_if_all_equal(values: list[object]) -> object:
+    """Return the value that all `values` share, or `_UNKNOWN_VALUE` if they differ."""
+    return values[0] if values and all(value is values[0] for value in values) else _UNKNOWN_VALUE
+
+
+def _evaluate_comparison(comparison: ast.cmpop, left: object, right: object) -> object:
+    if _UNTRUSTED_SOURCE_SENTINEL in (left, right):
+        return isinstance(comparison, ast.NotEq | ast.NotIn | ast.IsNot)
+    if _UNKNOWN_VALUE in (left, right) or type(comparison) not in _FUNCTION_BY_COMPARISON_OPERATOR:
+        return _UNKNOWN_VALUE
+    try:
+        return _FUNCTION_BY_COMPARISON_OPERATOR[type(comparison)](left, right)
+    except TypeError:
+        return _UNKNOWN_VALUE

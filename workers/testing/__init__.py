@@ -1,1 +1,0 @@
-"""Tools for testing a policy without a running server."""
