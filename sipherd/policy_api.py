@@ -15,7 +15,8 @@ from proxy.api.public.decorators import (
 )
 from proxy.api.public.headers import Headers
 from proxy.api.public.message_snapshot import Snapshot
-from proxy.api.public.records import Dialog, Event, SqlResult, Table, Translation
+from proxy.api.public.name_addr import NameAddr
+from proxy.api.public.records import Dialog, Event, Party, SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, Reply, Response
 from proxy.api.public.request import Request
 from proxy.api.public.saved_changes import SavedChanges
@@ -43,6 +44,8 @@ __all__ = [
     "Headers",
     "HttpResult",
     "MediaStream",
+    "NameAddr",
+    "Party",
     "RelayResult",
     "Reply",
     "Request",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, TypeVar, overload
 
 from proxy.api.public.values import decode_text, encode_text
@@ -10,8 +10,10 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.dialog import Dialog as InternalDialog
 from proxy.dialog.states import DialogState
 from proxy.dialog.view import DialogView
+from proxy.dialog.view import Party as InternalParty
 from proxy.features.recording.operations import set_paused
 from proxy.script_tables.table import ScriptTable
+from proxy.sip.headers import split_commas
 
 DefaultValueT = TypeVar("DefaultValueT")
 _MAX_CALL_TIMEOUT_S = 315_360_000
@@ -22,6 +24,43 @@ _DIALOG_STATE_NAMES = {
     DialogState.CONFIRMED: "confirmed",
     DialogState.DELETED: "terminated",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class Party:
+    """What a tracked call has stored about its caller or its callee.
+
+    Attributes:
+        tag: The party's From or To tag.
+        contact: The URI in its latest Contact, which is the remote target of RFC 3261 §12.
+        route_set: The Route values from this server to the party.
+        cseq: The last CSeq number that it has sent; 0 if there is none.
+        address: The "host:port" from which the INVITE came, or to which it went. Parameters such as
+            ";transport=tcp" may follow.
+        socket: The listener that faces the party, in the same form.
+
+    Example:
+        if request.dialog:
+            request.log("call", caller_address=request.dialog.caller_party.address)
+    """
+
+    tag: str
+    contact: str
+    route_set: list[str]
+    cseq: int
+    address: str
+    socket: str
+
+
+def _to_public_party(party: InternalParty) -> Party:
+    return Party(
+        tag=decode_text(party.tag),
+        contact=decode_text(party.contact),
+        route_set=[decode_text(route) for route in split_commas(party.route_set)],
+        cseq=party.cseq,
+        address=decode_text(party.address),
+        socket=decode_text(party.socket),
+    )
 
 
 class Dialog:
@@ -63,6 +102,36 @@ class Dialog:
         return decode_text(self._dialog.to_uri)
 
     @property
+    def caller_party(self) -> Party:
+        """The caller's tag, Contact, route set and addresses."""
+        callee = self._find_callee()
+        if callee is None:
+            return replace(_to_public_party(self._dialog.caller), cseq=self._dialog.invite_cseq)
+        return _to_public_party(callee.other)
+
+    @property
+    def callee_party(self) -> Party | None:
+        """The callee that sends or receives this in-dialog request, or else the one that has answered; else None."""
+        callee = self._find_callee()
+        return None if callee is None else _to_public_party(callee)
+
+    def _find_callee(self) -> InternalParty | None:
+        dialog = self._dialog
+        if dialog.has_leg():
+            return dialog.recipient() if dialog.from_caller else dialog.sender()
+        return next((callee for callee in dialog.callees if callee.answered_at_ms), None)
+
+    @property
+    def account(self) -> str:
+        """The authenticated caller as "user@domain"; "" if the caller has not authenticated."""
+        return decode_text(self._dialog.account)
+
+    @property
+    def sharing_tag(self) -> str:
+        """The call's sharing tag; "" if it has none."""
+        return decode_text(self._dialog.sharing_tag)
+
+    @property
     def started_at(self) -> float:
         """The time of the initial INVITE, in seconds since the Unix epoch."""
         return self._dialog.created_ms / 1_000
@@ -71,6 +140,11 @@ class Dialog:
     def answered_at(self) -> float | None:
         """The time of the answer, in seconds since the Unix epoch; None if there is none yet."""
         return self._dialog.answered_ms / 1_000 or None
+
+    @property
+    def ended_at(self) -> float | None:
+        """The time at which the call ended, in seconds since the Unix epoch; None while it lasts."""
+        return self._dialog.ended_ms / 1_000 or None
 
     @property
     def timeout(self) -> int:
@@ -83,6 +157,11 @@ class Dialog:
         which this call is counted.
         """
         return [(decode_text(name), decode_text(value)) for name, value in self._dialog.profiles()]
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """A copy of all variables that the policy has stored in the dialog, by name."""
+        return {decode_text(name): decode_text(value) for name, value in self._dialog.record().variables.items()}
 
     def variable(self, name: str) -> str | None:
         """Return the value of a variable that the policy has stored in the dialog, or None if it is not set.

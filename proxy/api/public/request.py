@@ -417,8 +417,8 @@ class Request(RequestEditor):
 
         Returns:
             The result. With an empty list of targets it is 480 at once, which the caller gets
-            unless the handler does something else. It is 403 if the sender would have to authenticate after an
-            earlier relay.
+            unless an earlier relay has failed or the handler does something else. It is 403 if the sender would have
+            to authenticate after an earlier relay.
 
         Raises:
             ValueError: A URI is invalid, or the socket is not a listener.
@@ -785,7 +785,7 @@ class Request(RequestEditor):
             False if the slot is occupied.
 
         Example:
-            if request.transferred_by:
+            if request.is_transfer:
                 request.park("701")
         """
         return park(self._request, as_bytes(slot), timeout, encode_text(recall_to or ""), as_bytes(music))

@@ -235,9 +235,19 @@ class RequestFields(Server):
         return message.has(P_ASSERTED_IDENTITY) or message.has(P_PREFERRED_IDENTITY) or message.has(REMOTE_PARTY_ID)
 
     @property
+    def is_transfer(self) -> bool:
+        """True for an INVITE that the server has created for a party of another call, whoever asked for it.
+
+        That is the call to a transfer target, the recall of a parked call, and the call of
+        `redirect_on_hang_up` or click-to-dial. It is False for a call that is only forwarded.
+        """
+        return self._request.is_transfer_invite
+
+    @property
     def transferred_by(self) -> User | None:
-        """The user who has transferred or forwarded this call, and to whom it is billed; None
-        for any other call.
+        """The user who has transferred or forwarded this call, and to whom it is billed.
+
+        It is None for any other call, and if the transferor is a gateway or no local user. `is_transfer` covers those.
         """
         return to_public_user(self._request.forwarded_by)
 
