@@ -68,6 +68,11 @@ class MappedAwaitable:
     def __bool__(self) -> bool:
         return bool(self._wrapped_awaitable)
 
+    def __getattr__(self, name: str) -> Any:
+        if isinstance(self._wrapped_awaitable, MissingAwaitDetector):
+            return getattr(self._wrapped_awaitable, name)  # raises an error that names the method
+        raise AttributeError(f"missing await, so `{name}` is not available")
+
 
 @cython.no_gc
 @cython.freelist(8)

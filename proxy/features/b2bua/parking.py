@@ -173,7 +173,7 @@ def _require_call_tracker(request: ProxyRequest) -> CallTracker:
     """Return the worker's `CallTracker`; raise RuntimeError if dialog tracking is off."""
     calls: CallTracker | None = request.worker.features.get(CallTracker)
     if calls is None:
-        raise RuntimeError("park(), fetch() and on_hang_up() need [dialog] enabled = true")
+        raise RuntimeError("park(), unpark() and redirect_on_hang_up() need [dialog] enabled = true")
     return calls
 
 
