@@ -20,7 +20,7 @@ from proxy.limits import counters
 from proxy.sip.message import Message
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import PolicyKit
-from tests.support.calls.world import World, address, policy_from
+from tests.support.calls.world import World, address
 from tests.support.markdown import anchors
 from tests.support.streams.pki import certificate
 from workers.control.statistics import COMPUTED_STATISTICS
@@ -204,7 +204,7 @@ class Harness:
     def __init__(self, directory: Path, example: int) -> None:
         script = directory / "routing.py"
         script.write_text(EXAMPLES[example])
-        self.world = World(directory, policy=policy_from(script))
+        self.world = World(directory, load_policy(script))
         self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
         self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
 

@@ -18,7 +18,10 @@ from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import ReceivedSipMessage
 
 POLICY: Final = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)
     elif not request.is_for_us:

@@ -15,7 +15,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
-from proxy.api.request import Policy
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.shards import CallIdToWorkerMap
@@ -49,8 +48,8 @@ HEADERS_TO_ECHO_PATTERN: Final = re.compile("Via|Record-Route|From|To|Call-ID|CS
 
 
 _TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before routing
-    "hidden": lambda request: request.hide(call_id=True),
-    "between": lambda request: request.stand_between(),
+    "hidden": "request.hide_topology(call_id=True)",
+    "between": "request.b2bua()",
 }
 _NON_CALL_OPERATIONS: Final = ("options", "register", "restarted", "digest", *REGISTER_TEMPLATE_BY_VENDOR)
 
@@ -122,9 +121,7 @@ class WorkerBenchmark:
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
         if operation in _TOPOLOGY_HIDING_ACTIONS:
-            policy = RoutingScript(
-                _wrap_policy_with_topology_hiding(_TOPOLOGY_HIDING_ACTIONS[operation], policy.on_request)
-            )
+            policy = _load_policy_with_topology_hiding(directory, _TOPOLOGY_HIDING_ACTIONS[operation])
         worker = FakeWorker(
             *(directory, policy, (self.server_hostport,)),
             transaction_capacity=100_000,
@@ -316,15 +313,12 @@ class WorkerBenchmark:
         return self.build_request(method, uri, call, to, cseq=cseq, user=user, headers=headers)
 
 
-def _wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
-    """Return a policy that enables topology hiding on each initial INVITE by calling `hide`, and then runs `policy`."""
-
-    async def on_request(request: Any) -> None:
-        if request.method == "INVITE" and not request.in_dialog:
-            hide(request)
-        await policy(request)
-
-    return on_request
+def _load_policy_with_topology_hiding(directory: Path, statement: str) -> RoutingScript:
+    """Return the default policy, changed to run `statement` first for each initial request that it routes."""
+    opening = "    for_us = request.is_for_us\n"
+    before, after = DEFAULT_SCRIPT.read_text().split(opening)
+    (path := directory / "hiding.py").write_text(f"{before}    {statement}\n{opening}{after}")
+    return load_policy(path)
 
 
 def open_socket(host: str) -> socket.socket:

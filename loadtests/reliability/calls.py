@@ -36,19 +36,19 @@ from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 POLICY = """
-from proxy.api.request import Request
+import sipherd
 
-
-async def on_request(request: Request) -> None:
+@sipherd.on_every_request
+async def route(request: sipherd.Request) -> None:
     if request.method == "REGISTER":
         request.save()
     elif request.in_dialog:
         request.relay()
     elif request.method == "INVITE":
-        kind = request.message.call_id.partition(b"-")[0]
-        flags = "p" if kind == b"crash" else ""
-        request.create_dialog(flags, timeout=LIFETIME if kind == b"forever" else 0)
-        request.join_profile("kind", kind.decode())
+        kind = request.call_id.partition("-")[0]
+        flags = "p" if kind == "crash" else ""
+        request.create_dialog(flags, timeout=LIFETIME if kind == "forever" else 0)
+        request.join_profile("kind", kind)
         request.join_profile("all")
         request.anchor_media()
         request.relay(request.lookup())

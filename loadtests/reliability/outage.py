@@ -45,10 +45,10 @@ _MAX_P99_LATENCY_INCREASE_FACTOR = 3.0
 _LATENCY_TOLERANCE_MS = 20.0  # allowance for other load on the machine
 _BACKLOG_DRAIN_TIMEOUT_S = 60.0
 POLICY = """
-from proxy.api.request import Request
+import sipherd
 
-
-async def on_request(request: Request) -> None:
+@sipherd.on_every_request
+async def route(request: sipherd.Request) -> None:
     if request.in_dialog:
         request.relay()
     elif request.method == "REGISTER":

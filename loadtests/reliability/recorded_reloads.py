@@ -54,8 +54,7 @@ async def call(request):
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request):
-    if new_call := await request.transfer():
-        await call(new_call)
+    await request.transfer()
 """
 _EVENTS: Final = ("nothing", "hold", "refresh", "pause", "transfer", "move", "recorder", "hangup")
 _TRANSACTIONS_END_AFTER_S: Final = 35.0  # an answered INVITE's last 32 s

@@ -37,39 +37,40 @@ from loadtests.results.command import build_option_parser, run_load_test_and_pri
 
 _POLICY_STATEMENT_BY_PROXY_MODE: Final = {
     "plain": "pass",
-    "hide": "request.hide(call_id=True)",
-    "between": "request.stand_between()",
+    "hide": "request.hide_topology(call_id=True)",
+    "between": "request.b2bua()",
 }
 POLICY: Final = """
+import sipherd
 import re
 
 def media(request):
-    to, number = request.message.named("Refer-To"), story(request)
-    return "" if not "MEDIA" or b"park" in b"".join(to) else f"sip:music{number}@MEDIA"
+    to, number = request.headers.get_all("Refer-To"), story(request)
+    return "" if not "MEDIA" or "park" in "".join(to) else f"sip:music{number}@MEDIA"
 
 def story(request):
-    return int(re.search(rb"\\d+", request.message.from_uri)[0])
+    return int(re.search(r"\\d+", str(request.from_uri))[0])
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     number = request.uri.user
     if request.method == "REGISTER":
         request.save()
     elif request.method == "OPTIONS":
         request.reply(200)
-    elif request.method == "REFER" and not request.other_side.takes("REFER"):
+    elif request.method == "REFER" and not request.peer_supports("REFER"):
         anew = bool("MEDIA") and story(request) // 4 % 2 > 0
-        if call := await request.transfer(music=media(request), renegotiate=anew):
-            await on_request(call)
+        await request.transfer(music=media(request), renegotiate=anew)
     elif request.in_dialog:
         request.relay()
     else:
         request.record_route()
         request.join_profile("all")
         WAY
-        if number.startswith(b"park"):
-            if request.transferred_by or not await request.fetch(number):
+        if number.startswith("park"):
+            if request.transferred_by or not await request.unpark(number):
                 request.park(number, music=media(request))
-        elif number.startswith(b"far"):
+        elif number.startswith("far"):
             await request.relay_to("carrier")
         else:
             request.relay(request.lookup())

@@ -145,7 +145,10 @@ async def _keep_dialling(
 
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     else:

@@ -32,26 +32,27 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 
 # Uses only the policy API of the released versions.
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     user = request.uri.user
     if request.method == "OPTIONS":
         request.reply(200)
     elif request.method == "REGISTER":
         request.save()
     elif request.method == "REFER":
-        call = await request.transfer()
-        if call:
-            await on_request(call)
+        await request.transfer()
     elif request.in_dialog:
         request.relay()
-    elif user.startswith(b"slot"):
-        if request.transferred_by or not await request.fetch(user):
-            request.park(user, seconds=600)
+    elif user.startswith("slot"):
+        if request.transferred_by or not await request.unpark(user):
+            request.park(user, timeout=600)
     else:
-        if user.startswith(b"hidden"):
-            request.hide(call_id=True)
-        elif user.startswith(b"b2bua"):
-            request.stand_between()
+        if user.startswith("hidden"):
+            request.hide_topology(call_id=True)
+        elif user.startswith("b2bua"):
+            request.b2bua()
         else:
             request.record_route()
         request.relay(request.lookup())

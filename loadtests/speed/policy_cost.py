@@ -17,8 +17,9 @@ from pathlib import Path
 
 from loadtests.phones.scripted_phone import ScriptedPhone
 from loadtests.results.command import build_option_parser
+from proxy.api.public.operations import save_and_respond
 from sipherd.testing.fake_worker import FakeWorker, address
-from workers.policy.policy_script import RoutingScript, load_policy
+from workers.policy.policy_script import load_policy
 
 _MAX_POLICY_CPU_US = 2.5
 _MESSAGES_PER_ROUND = 5_000
@@ -39,8 +40,11 @@ class _PolicyBenchmark:
 
     def __init__(self, directory: Path, sip_method: str, with_policy: bool) -> None:
         self.sip_method = sip_method
-        script = load_policy(_DEFAULT_POLICY_PATH) if with_policy else RoutingScript(self._route_without_policy_logic)  # type: ignore[arg-type]
-        self.worker = FakeWorker(directory, script, transaction_capacity=10 * _MESSAGES_PER_ROUND)
+        self.worker = FakeWorker(
+            directory, load_policy(_DEFAULT_POLICY_PATH), transaction_capacity=10 * _MESSAGES_PER_ROUND
+        )
+        if not with_policy:
+            self.worker.core.policy = self._route_without_policy_logic
         self.caller_phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
         self.callee_phone = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
@@ -52,7 +56,7 @@ class _PolicyBenchmark:
         if method == "OPTIONS":
             request.reply(200)
         elif method == "REGISTER":
-            request.save()
+            save_and_respond(request)
         else:
             request.record_route()
             request.relay(request.lookup())

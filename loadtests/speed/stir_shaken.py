@@ -38,7 +38,10 @@ _TRANSACTION_CLEANUP_WAIT_S = 1.5
 _BENCHMARKED_OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method != "INVITE":
         request.reply(200)
     elif {check}:

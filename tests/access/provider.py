@@ -13,6 +13,7 @@ from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit
+from tests.support.calls.world import use_policy
 from tests.support.features.toll_fraud_agents import (
     CARRIER,
     EDGE,
@@ -160,7 +161,7 @@ class Provider:
         nodes = [kit for host, kit in self.kits.items() if host != EDGE]
         policies = [kit.world.core.policy for kit in nodes]
         for kit in nodes:
-            kit.world.core.policy = _save_registration
+            use_policy(kit.world, _save_registration)
         assert [phone.register() for phone in phones] == [200] * len(phones)
         for kit, policy in zip(nodes, policies, strict=True):
             kit.world.core.policy = policy

@@ -16,7 +16,7 @@ from tests.access.minimal_site import ANN, BOB, EVE, MinimalSite
 from tests.support.features.toll_fraud_agents import LANDLINE, Agent, Call
 from tests.support.published_policies import read_published_policies
 
-POLICIES = {name: text for name, text in read_published_policies().items() if "import sipherd" in text}
+POLICIES = read_published_policies()
 FORGED = "+4940999999"
 AUTO_ANSWER = "Answer-Mode: Auto"
 # It trusts every sender, screens nothing, and asks for no pings.

@@ -18,14 +18,17 @@ from tests.e2e.sipp_runner import Sipp
 pytestmark = pytest.mark.ours
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.method == "OPTIONS":
         request.reply(200)
     else:
         request.record_route()
-        await request.relay_to(request.uri.user.decode())
+        await request.relay_to(request.uri.user)
 """
 FAULTS = ("frozen", "refusing", "unavailable", "unknown", "ringing")
 GATEWAY_SET_TEMPLATE = """

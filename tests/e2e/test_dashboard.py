@@ -26,7 +26,10 @@ from workers.storage.setup import create_tables
 
 pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")]
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.method == "OPTIONS":

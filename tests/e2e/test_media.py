@@ -183,7 +183,10 @@ def test_phones_behind_different_nats_have_two_way_audio(home_networks, phones, 
 # -- packet by packet -----------------------------------------------------------------------------
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)
     elif request.method == "REGISTER":
@@ -458,10 +461,10 @@ def test_relays_are_loaded_from_database(tmp_path):
 
 OUTSIDE_IP = SECOND_RELAY_HOST
 CALLEES = """
-        if request.uri.user == b"safe":
-            request.anchor_media("rtp", "srtp")
-        elif request.uri.user == b"plain":
-            request.anchor_media("srtp", "rtp")
+        if request.uri.user == "safe":
+            request.anchor_media(caller="rtp", callee="srtp")
+        elif request.uri.user == "plain":
+            request.anchor_media(caller="srtp", callee="rtp")
         else:
             request.anchor_media(networks=("inside", "outside"), record=True)
 """

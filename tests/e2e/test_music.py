@@ -23,21 +23,22 @@ from tests.support.servers.transfers import answer_reinvite, refer, update_remot
 pytestmark = pytest.mark.ours
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)
     elif request.method == "REGISTER":
         request.save()
     elif request.method == "REFER":
-        music = request.message.named("Music") or ["sip:music@example.com"]
-        call = await request.transfer(music=music[0])
-        if call:
-            await on_request(call)
+        music = request.headers.get("Music", "sip:music@example.com")
+        await request.transfer(music=music)
     elif request.in_dialog:
         request.relay()
-    elif request.uri.user.startswith(b"after-"):
-        user, _, media = request.uri.user.decode()[6:].partition("+")
-        request.on_hang_up(f"sip:{user}@example.com")
+    elif request.uri.user.startswith("after-"):
+        user, _, media = request.uri.user[6:].partition("+")
+        request.redirect_on_hang_up(f"sip:{user}@example.com")
         request.relay(request.lookup(f"sip:{media}@example.com"))
     else:
         request.record_route()

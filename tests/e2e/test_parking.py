@@ -23,23 +23,24 @@ from tests.support.servers.transfers import expect_history, read_cdrs
 pytestmark = pytest.mark.ours
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     place = request.uri.user
     if request.method == "OPTIONS":
         request.reply(200)
     elif request.method == "REGISTER":
         request.save()
-    elif request.method == "REFER" and not request.other_side.takes("REFER"):
-        call = await request.transfer()
-        if call:
-            await on_request(call)
+    elif request.method == "REFER" and not request.peer_supports("REFER"):
+        await request.transfer()
     elif request.in_dialog:
         request.relay()
-    elif not place.startswith(b"70"):
+    elif not place.startswith("70"):
         request.record_route()
         request.relay(request.lookup())
-    elif request.transferred_by or not await request.fetch(place):
-        request.park(place, seconds=2 if place == b"70c" else 120)
+    elif request.transferred_by or not await request.unpark(place):
+        request.park(place, timeout=2 if place == "70c" else 120)
 """
 MUSIC_HERTZ = 600.0
 OTHER_SDP = SAMPLE_AUDIO_SDP.replace("RTP/AVP 0 8", "RTP/AVP 9")  # a different codec from the parked caller's

@@ -16,12 +16,10 @@ from tests.support.servers.worker_restart import replace_workers
 pytestmark = pytest.mark.ours
 
 POLICY = '''"""Phones ring for a few seconds, then the voicemail takes the call."""
+import sipherd
 
-from proxy.registrar.lookup import target_for
-from proxy.routing.request import Request
-
-
-async def on_request(request: Request) -> None:
+@sipherd.on_every_request
+async def route(request: sipherd.Request) -> None:
     if request.method == "REGISTER":
         request.save()
     elif request.method == "OPTIONS":

@@ -16,7 +16,10 @@ from tests.support.servers.load_runs import run
 
 pytestmark = pytest.mark.ours
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
     elif request.in_dialog:
@@ -30,9 +33,9 @@ async def on_request(request):
 SETTINGS = '[routing]\nscript = "policy.py"\n'
 DIALOG_SETTINGS = SETTINGS + "[dialog]\nenabled = true\n"
 KINDS = {
-    "encrypted": ("hide(call_id=True)", SETTINGS),
-    "tracked": ("hide(call_id=True)", DIALOG_SETTINGS),
-    "between": ("stand_between()", DIALOG_SETTINGS),
+    "encrypted": ("hide_topology(call_id=True)", SETTINGS),
+    "tracked": ("hide_topology(call_id=True)", DIALOG_SETTINGS),
+    "between": ("b2bua()", DIALOG_SETTINGS),
 }
 
 

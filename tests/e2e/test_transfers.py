@@ -157,15 +157,16 @@ def test_transferor_must_authenticate_refer(tmp_path):
 # -- with a media relay ---------------------------------------------------------------------------
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)
     elif request.method == "REGISTER":
         request.save()
     elif request.method == "REFER":
-        call = await request.transfer()
-        if call:
-            await on_request(call)
+        await request.transfer()
     elif request.in_dialog:
         request.relay()
     else:

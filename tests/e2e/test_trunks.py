@@ -21,7 +21,10 @@ pytestmark = pytest.mark.ours
 TRANSPORTS = ("UDP", "TCP", "TLS")
 OUR_NAME = "c1.sbc1.test:5061"  # the hostname by which one carrier knows the server
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.method == "REGISTER":
@@ -35,7 +38,7 @@ async def on_request(request):
         request.relay(request.lookup())
     else:
         request.record_route()
-        await request.relay_to(request.uri.user.decode())
+        await request.relay_to(request.uri.user)
 """
 GATEWAY_SET_TEMPLATE = """
 [gateways.{name}]

@@ -15,6 +15,7 @@ from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.transcript import EXAMPLES
+from tests.support.policy_text import EVERY_REQUEST
 
 SETTINGS = EXAMPLES / "edge" / "two_backends.toml"
 EDGE, PHONE, CARRIER = "127.0.0.1:5060", "203.0.113.9:40001", "192.0.2.50"
@@ -116,8 +117,8 @@ def test_path_supplied_by_the_phone_cannot_route_to_a_carrier(hop, is_reached):
 def test_request_from_the_phone_along_its_own_path_is_not_sent_back(tmp_path):
     script = tmp_path / "routing.py"
     script.write_text(
-        "async def on_request(r):\n    if r.method == 'REGISTER':\n        r.add_path()\n"
-        "        await r.relay_to('pbx')\n    else:\n        r.relay()\n"
+        f"{EVERY_REQUEST}    if request.method == 'REGISTER':\n        request.add_path()\n"
+        "        await request.relay_to('pbx')\n    else:\n        request.relay()\n"
     )
     kit = PolicyKit(script, settings=SETTINGS)
     headers = {"Route": str(register(kit).header("Path"))}
@@ -206,7 +207,7 @@ def test_only_users_of_a_failed_pbx_move(kit):
 
 def test_empty_key_spreads_registrations_like_no_key(tmp_path):
     script = tmp_path / "routing.py"
-    script.write_text("async def on_request(r):\n    await r.relay_to('pbx', key=r.uri.user)\n")
+    script.write_text(f"{EVERY_REQUEST}    await request.relay_to('pbx', key=request.uri.user)\n")
     kit = PolicyKit(script, settings=SETTINGS)
     assert {pbx_of(register(kit, f"u{number}")) for number in range(20)} == PBXS
 

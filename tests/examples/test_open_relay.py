@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from sipherd.testing import PolicyKit
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.published_policies import read_published_policies
 from workers.policy.lint.analysis import ScriptAnalysis
 from workers.policy.lint.open_relay import find_open_relays
@@ -41,8 +42,7 @@ REQUEST_URIS = (
 )
 
 
-RELEASED = {f"released-{path.name}": path.read_text() for path in sorted(ROOT.glob("tests/released/policies/*.py"))}
-POLICIES = read_published_policies() | {name: text for name, text in RELEASED.items() if "on_request(" in text}
+POLICIES = read_published_policies()
 
 
 def forwarded_abuse(script: Path) -> list[str]:
@@ -91,7 +91,7 @@ def test_abusive_requests_are_not_forwarded(name, tmp_path):
 
 
 def test_abusive_requests_expose_an_open_relay(tmp_path):
-    source = "async def on_request(r):\n    r.relay() if r.in_dialog else r.reply(404)\n"
+    source = f"{EVERY_REQUEST}    request.relay() if request.in_dialog else request.reply(404)\n"
     script = write_policy(tmp_path, source)
     assert any(f"{THIRD_PARTY}:5060 INVITE" in line for line in forwarded_abuse(script))
-    assert warned_lines(script) == [2]
+    assert warned_lines(script) == [4]

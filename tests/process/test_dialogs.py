@@ -16,9 +16,10 @@ pytestmark = pytest.mark.compiled
 
 CALL_LIMIT = 5
 POLICY = f"""
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
         return
@@ -26,7 +27,7 @@ async def on_request(request):
     if request.method == "INVITE" and not request.join_profile("trunk", "gw", limit={CALL_LIMIT}):
         request.reply(486)
         return
-    request.relay([target_for(b"sip:gw@GATEWAY")])
+    request.relay("sip:gw@GATEWAY")
 """
 
 

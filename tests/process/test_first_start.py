@@ -125,7 +125,10 @@ def test_failed_compilation_removes_built_marker(tmp_path, call):
 
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     request.reply(200, f"{request.is_for_us} {request.source_group}")
 """
 DATABASE = """[storage]

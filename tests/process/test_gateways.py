@@ -20,7 +20,10 @@ from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, wai
 from workers.storage.setup import create_tables
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     else:
@@ -88,7 +91,10 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
 
 
 ROUTED = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     else:
@@ -153,8 +159,11 @@ def test_opensips_tables_route_calls(make_server, carriers):
 
 
 CONFERENCES = """
-async def on_request(request):
-    user = request.uri.user.decode()
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    user = request.uri.user
     await request.relay_to("media:1", resource="conf" if user == "1" else user)
 """
 

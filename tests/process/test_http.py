@@ -215,9 +215,12 @@ table = "registrant"
 [tables.abroad]
 """
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if not request.in_dialog:
-        request.pipe("trunk", 100)
+        request.rate_limit("trunk", 100)
         request.join_profile("caller", "all")
     request.relay(None if request.in_dialog else request.lookup())
 """

@@ -21,8 +21,11 @@ remove_latency = 2
 trusted = ["127.0.0.3/32"]
 [log]"""
 POLICY = """
-async def on_request(request):
-    request.reply(200 if request.pipe("trunk") else 503)
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    request.reply(200 if request.rate_limit("trunk") else 503)
 """
 PIPES = """
 [ratelimit]

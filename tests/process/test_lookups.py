@@ -23,8 +23,11 @@ from tests.support.streams.pki import certificate
 pytestmark = pytest.mark.compiled
 
 POLICY = """
-async def on_request(request):
-    user = request.uri.user.decode()
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    user = request.uri.user
     url = f"http://127.0.0.1:WEB/{user}"
     if user == "told":
         answer = await request.http_post(url, b'{"a": 1}', timeout=10)
@@ -141,7 +144,6 @@ import sipherd
 @sipherd.on_request("OPTIONS")
 async def ask(request):
     result = await request.http_get("https://a:b@localhost:WEB/headers", 20, headers={"authorization": "Bearer x"})
-    assert result.ok or result.failure == "no connection"  # as converted policies expect
     request.reply(200, result.failure or result.body.decode(), {"Warning": result.failure})
 """
 

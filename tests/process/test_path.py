@@ -16,7 +16,10 @@ pytestmark = pytest.mark.compiled
 
 REGISTRAR = "127.0.0.2"
 EDGE = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
         return

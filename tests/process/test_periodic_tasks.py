@@ -13,16 +13,17 @@ from tests.support.servers.process_harness import SETTINGS, table_value, wait_fo
 pytestmark = pytest.mark.compiled
 
 POLICY = """
+import sipherd
 import os
-from proxy.api.server import every
 
-@every(1, tag="vip")
+@sipherd.every(1, tag="vip")
 async def tick(server):
     server.table("runs").increment(str(os.getpid()))
     server.table("runs").increment("all")
     await server.sleep(0.1)
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     request.reply(404)
 """
 

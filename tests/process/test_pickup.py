@@ -11,12 +11,15 @@ pytestmark = pytest.mark.compiled
 
 ROUNDS = 8  # with three workers
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.method == "REGISTER":
         request.save()
-    elif not request.uri.user.startswith(b"*8"):
+    elif not request.uri.user.startswith("*8"):
         request.record_route()
         request.relay(request.lookup())
     elif not await request.pick_up(request.uri.user[2:]):

@@ -9,11 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.process.sip_phone import OptionsPhone, options
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, is_alive, wait_for
 
 POLICY = """
-async def on_request(request):
-    while request.uri.user == b"maze":
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    while request.uri.user == "maze":
         pass
     request.reply(200)
 """
@@ -58,7 +62,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: ServerFactory) -> Non
 def test_policy_with_unawaited_authorize_does_not_start(make_server: ServerFactory) -> None:
     server = make_server(SETTINGS.replace("[log]", '[routing]\nscript = "policy.py"\n[log]'), "sip")
     script = server.directory / "policy.py"
-    script.write_text("async def on_request(request):\n    if request.authorize():\n        request.save()\n")
+    script.write_text(f"{EVERY_REQUEST}    if request.authorize():\n        request.save()\n")
     assert server.launch().wait() == 1
     assert f"{script}:2: request.authorize() is never awaited" in server.log
 
@@ -80,14 +84,17 @@ def busy(server: Server) -> bool:
 
 
 RUNAWAY_POLICY = """
-async def on_request(request):
-    if request.uri.user == b"labour":
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    if request.uri.user == "labour":
         import os
         while not os.path.exists("ENOUGH"):
             pass
-    if request.uri.user == b"leak":
+    if request.uri.user == "leak":
         globals().setdefault("leaked", []).append(bytes(30_000_000))
-    if request.uri.user == b"hoard":
+    if request.uri.user == "hoard":
         kept = []
         while True:
             kept.append(bytearray(1_000_000))
@@ -131,11 +138,11 @@ def test_policy_out_of_memory_fails_only_its_request_unless_it_has_leaked(make_s
 
 
 OUTBOUND_POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-
-async def on_request(request):
-    request.relay([target_for(b"sip:bob@127.0.0.1:9")])
+@sipherd.on_every_request
+async def route(request):
+    request.relay("sip:bob@127.0.0.1:9")
 """
 
 

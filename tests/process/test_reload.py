@@ -20,8 +20,11 @@ from tests.support.sizes import sized
 RELOADS = sized(4, full=8)  # tests/e2e/test_endurance.py runs more, with calls
 
 POLICY = """
-async def on_request(request):
-    if request.uri.user == b"slow":
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    if request.uri.user == "slow":
         await request.sleep(1.0)
     request.reply(STATUS)
 """
@@ -146,7 +149,7 @@ def test_invalid_settings_are_rejected_with_reason(shared_server, case, reason):
         ("import os\nos._exit(3)", "exit status 3"),
         ("import os\nos.kill(os.getpid(), 9)", "SIGKILL"),
         (SELF_TESTING_POLICY.replace("STATUS", "299"), "299 is not for us"),
-        ("x = 1", "no `async def on_request"),
+        ("x = 1", "no handler"),
     ],
 )
 def test_invalid_policy_is_rejected_with_reason(shared_server, text, reason):

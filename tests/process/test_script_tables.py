@@ -25,8 +25,11 @@ enabled = true
 script = "policy.py"
 """
 POLICY = """
-async def on_request(request):
-    if request.uri.user == b"intruder":
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    if request.uri.user == "intruder":
         request.ban(request.source.host, 600)
     request.table("calls").increment(request.uri.user)
     request.reply(200)

@@ -10,7 +10,10 @@ from tests.support.servers.process_harness import SETTINGS
 pytestmark = pytest.mark.compiled
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
         return

@@ -12,11 +12,11 @@ pytestmark = pytest.mark.compiled
 
 STATISTICS = ("inuse_transactions", "retransmission_req_T1_1", "dns_queries", "dns_failures")
 SCRIPT = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-
-async def on_request(request):
-    request.relay([target_for(request.uri.raw)])
+@sipherd.on_every_request
+async def route(request):
+    request.relay(request.uri)
 """
 
 

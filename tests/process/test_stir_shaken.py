@@ -25,9 +25,12 @@ from tests.support.servers.process_harness import SETTINGS, wait_for
 pytestmark = pytest.mark.compiled
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     request.create_dialog()
-    if request.message.named(b"Identity"):
+    if "Identity" in request.headers:
         verdict = await request.verify_caller()
         request.reply(603, f"{verdict.status} {verdict.provider or verdict.detail}")
     else:

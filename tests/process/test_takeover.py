@@ -23,14 +23,15 @@ pytestmark = pytest.mark.compiled
 LIFETIME = 9
 PING_S = 1
 POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
         return
     request.create_dialog("Pp")
-    request.relay([target_for(b"sip:gw@GATEWAY")])
+    request.relay("sip:gw@GATEWAY")
 """
 SECTIONS = f"""
 [dialog]
@@ -180,10 +181,11 @@ def test_stopping_node_hands_over_its_tag(two, parties):
 
 TAG_SETTINGS = '[location]\nsharing_tag = "vip"'
 RING_TIMEOUT_POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
-    outcome = await request.relay([target_for(b"sip:gw@GATEWAY")], timeout=6)
+@sipherd.on_every_request
+async def route(request):
+    outcome = await request.relay("sip:gw@GATEWAY", timeout=6)
     if outcome.status == 408:
         request.reply(480, "Nobody There")
 """

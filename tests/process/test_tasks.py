@@ -18,6 +18,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.machine.processes import process_title, process_tree_pids
 from loadtests.nodes.installed_versions import InstalledSipherdVersions
 from tests.process.sip_phone import options
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.servers.process_harness import SETTINGS, Server, is_alive, wait_for
 
 pytestmark = pytest.mark.compiled
@@ -214,7 +215,7 @@ def test_limits_and_recovery_from_kills(make_server):
 
 
 def test_reload_adds_replaces_and_removes_tasks(make_server):
-    without_tasks = "async def on_request(request):\n    request.reply(200)\n"
+    without_tasks = f"{EVERY_REQUEST}    request.reply(200)\n"
     server = create_server(make_server, without_tasks).start()
 
     def reload(policy: str, outcome: str = " reloaded ") -> None:

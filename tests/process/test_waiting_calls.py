@@ -18,15 +18,16 @@ from tests.support.servers.process_harness import SETTINGS, Server, frozen, wait
 pytestmark = pytest.mark.compiled
 
 POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
-    if request.uri.user == b"web":
+@sipherd.on_every_request
+async def route(request):
+    if request.uri.user == "web":
         answer = await request.http_get("http://127.0.0.1:WEB/", timeout=5)
-    elif request.uri.user == b"database":
+    elif request.uri.user == "database":
         answer = await request.sql_query("SELECT 1 AS one", timeout=3)
     else:
-        request.relay([target_for("sip:bob@slow.test:PHONE")])
+        request.relay("sip:bob@slow.test:PHONE")
         return
     request.reply(200 if answer.ok else 500)
 """

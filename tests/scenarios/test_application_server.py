@@ -9,27 +9,26 @@ from pathlib import Path
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
-from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from tests.support.calls.world import World, address
+from tests.support.calls.world import World, address, use_policy
 from workers.settings.storage import DialogSettings
 
 SERVER = address("192.0.2.30:5060")
 ROUTE = "<sip:192.0.2.30:5060;lr>"
 
 
-async def route_via_application_server(request: Request) -> None:
+async def route_via_application_server(request: sipherd.Request) -> None:
     """Route new calls to the application server, and its requests to the phones."""
     if request.in_dialog:
         request.relay()
         return
     request.record_route()
-    if request.source.host == SERVER.host:
+    if request.source.host == SERVER.host.decode():
         request.relay(request.lookup())
     else:
-        request.relay([target_for(b"sip:%b@192.0.2.30" % request.uri.user)])
+        request.relay(f"sip:{request.uri.user}@192.0.2.30")
 
 
 class ApplicationServer:
@@ -62,9 +61,9 @@ class SpiralSetup:
         self.server = ApplicationServer(record_routes)
         self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
         self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
-        self.world.core.policy = register_only
+        use_policy(self.world, register_only)
         self.send(self.bob, self.bob.register())
-        self.world.core.policy = route_via_application_server
+        use_policy(self.world, route_via_application_server)
 
     def send(self, phone: ScriptedPhone, data: bytes) -> list[str]:
         """Deliver a datagram and return a summary of each message that reaches a phone."""
@@ -81,7 +80,7 @@ class SpiralSetup:
         return summaries
 
 
-async def register_only(request: Request) -> None:
+async def register_only(request: sipherd.Request) -> None:
     request.save()
 
 

@@ -20,6 +20,7 @@ from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.flow import Flow, play
 from tests.support.calls.reference_cycles import leaked_cycle_types
 from tests.support.calls.world import World
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.recorded import recorded_row
 from workers.udp.counter_publisher import TRANSACTION_COUNTERS
 
@@ -151,11 +152,11 @@ def test_leak_check_detects_a_cycle(tmp_path):
 def test_on_reply_handler_leaks_nothing(tmp_path):
     script = tmp_path / "routing.py"
     script.write_text(
-        "async def on_request(request):\n"
+        f"{EVERY_REQUEST}"
         "    request.values['self'] = 1\n"
         "    await request.relay(request.lookup(), timeout=30)\n\n"
-        "def on_reply(request, reply):\n"
-        "    reply.add_header(b'X-Seen', b'%d' % request.values['self'])\n"
+        "@sipherd.on_reply\ndef on_reply(request, reply):\n"
+        "    reply.headers.add('X-Seen', str(request.values['self']))\n"
     )
     kit = PolicyKit(script)
     for status in (200, 486, 503, 180):

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Policy, Request
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
 from proxy.dialog.encoding.record import packed_early_and_active_count
@@ -21,17 +21,15 @@ from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.registrar.lookup import target_for
 from proxy.shm.little_endian import get_u32
 from proxy.sip.message import Message, parse
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.flow import dialog_settings
-from tests.support.calls.world import DEFAULT_POLICY, Sent, World, address, policy_from
+from tests.support.calls.world import Policy, Sent, World, address
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 DESK = address("192.0.2.3:5060")
 VOICEMAIL = address("192.0.2.9:5060")
-DEFAULT_HANDLER = policy_from(DEFAULT_POLICY)
 CALLS = 60
 HOP_S = 0.0005  # maximum delay between a phone and a node
 SETTLED_S = 60.0
@@ -199,14 +197,17 @@ def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
         assert end_reasons == ["Downstream BYE"] * CALLS
 
 
-async def with_voicemail(request: Request) -> None:
-    if request.method != "INVITE":
-        await DEFAULT_HANDLER(request)
+async def with_voicemail(request: sipherd.Request) -> None:
+    if request.method == "REGISTER":
+        request.save()
+        return
+    if request.in_dialog:
+        request.relay()
         return
     request.record_route()
-    outcome = await request.relay(request.lookup(request.message.request_uri), timeout=10)
+    outcome = await request.relay(request.lookup(request.original_uri), timeout=10)
     if outcome.status >= 300:
-        await request.relay([target_for(b"sip:voicemail@192.0.2.9")])
+        await request.relay("sip:voicemail@192.0.2.9")
 
 
 @pytest.mark.parametrize(("after_s", "statuses"), [(0.1, [180]), (0.1, [180, 200]), (9.0, [180, 486])])

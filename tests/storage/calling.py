@@ -6,10 +6,10 @@ from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import build_request
 
 POLICY = """
-from proxy.api.request import Request
+import sipherd
 
-
-async def on_request(request: Request) -> None:
+@sipherd.on_every_request
+async def route(request: sipherd.Request) -> None:
     if request.in_dialog:
         request.relay()
     elif request.method == "REGISTER":
@@ -17,7 +17,7 @@ async def on_request(request: Request) -> None:
     else:
         request.record_route()
         if request.create_dialog("P") is not None:
-            request.dialog.set_variable(b"account", b"17#4|x")
+            request.dialog.set_variable("account", "17#4|x")
             request.join_profile("caller", "alice")
             request.join_profile("all")
         request.relay()

@@ -29,13 +29,13 @@ GuesserFactory = Callable[[StorageNode, str], PasswordGuesser]
 DOMAIN = "example.com"
 PASSWORD = "correct-horse"
 TRUNK_POLICY = """
-from proxy.api.request import Request
+import sipherd
 
-
-async def on_request(request: Request) -> None:
+@sipherd.on_every_request
+async def route(request: sipherd.Request) -> None:
     trunk = request.check_source_address(1)
     await request.alias_lookup()
-    where = f"{request.is_for_us} {request.uri.user.decode()}"
+    where = f"{request.is_for_us} {request.uri.user}"
     request.reply(200 if trunk else 403, f"{where} {trunk.context_info if trunk else ''}".strip())
 """
 
@@ -320,6 +320,9 @@ def test_password_guesser_is_banned(url: str, make_node: MakeNode, make_guesser:
 
 
 FIND_PASSWORD_POLICY = """
+import sipherd
+
+@sipherd.password_source
 async def find_password(server, name, realm):
     kept = server.table("passwords").get(name)
     if kept is not None:
@@ -330,7 +333,8 @@ async def find_password(server, name, realm):
     return answer.first["secret"] if answer.rows else None
 
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if await request.authorize():
         request.save()
 """

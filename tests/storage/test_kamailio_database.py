@@ -84,17 +84,20 @@ request_route {{
 }}
 """
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     host, result = request.uri.host, "local" if request.is_for_us else "none"
     if request.method == "REGISTER":
         if await request.authorize():
             request.save()
         return
-    if host == b"dialplan.example" and (found := request.translate(request.uri.user, plan=1)):
+    if host == "dialplan.example" and (found := request.translate(request.uri.user, plan=1)):
         result = found.number
-    elif host == b"address.example":
+    elif host == "address.example":
         result = str(request.source_group)
-    elif host == b"routes.example" and (routes := request.routes(group=1)):
+    elif host == "routes.example" and (routes := request.routes(group=1)):
         result = routes.members[0].definition.uri[-4:]
     request.reply(200, result)
 """

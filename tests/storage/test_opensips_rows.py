@@ -28,7 +28,10 @@ from workers.storage.setup import check_database, create_tables, upgrade_tables
 RECORDED = Path(__file__).with_name("opensips-3.6.sql")
 WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.came_by_our_route:
         request.relay()
     else:

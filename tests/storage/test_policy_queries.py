@@ -21,6 +21,8 @@ from workers.storage.setup import create_tables
 pytestmark = pytest.mark.compiled
 
 POLICY = """
+import sipherd
+
 SLOW = {
     "sqlite": "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x WHERE n < 1000000000)"
     " SELECT count(*) FROM x",
@@ -37,15 +39,16 @@ QUERIES = {
 }
 
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
         return
-    kind, _, prefix = request.uri.user.decode().partition(".")
+    kind, _, prefix = request.uri.user.partition(".")
     values = {"prefix": prefix} if kind == "gateway" else {}
     seconds = 0.5 if kind == "slow" else 3
     answer = await request.sql_query(QUERIES[kind], timeout=seconds, **values)
-    what = [value.decode() if value else "NULL" for value in answer.first.values()]
+    what = ["NULL" if value is None else str(value) for value in answer.first.values()]
     request.reply(200, answer.failure or f"{len(answer.rows)} {' '.join(what)}")
 """
 
@@ -141,6 +144,8 @@ def test_unreachable_database_only_fails_the_query(mariadb, make_node, make_phon
 
 
 EXECUTE_POLICY = """
+import sipherd
+
 CHANGES = {
     "insert": "INSERT INTO routes VALUES (:prefix, :gateway, :cost)",
     "update": "UPDATE routes SET gateway = :gateway WHERE cost > :cost AND prefix <> :prefix",
@@ -149,8 +154,9 @@ CHANGES = {
 }
 
 
-async def on_request(request):
-    kind, _, prefix = request.uri.user.decode().partition(".")
+@sipherd.on_every_request
+async def route(request):
+    kind, _, prefix = request.uri.user.partition(".")
     change = request.sql_execute(CHANGES[kind], prefix=prefix, gateway="it's", cost=197, timeout=3)
     answer = await change
     request.reply(200, answer.failure or f"{answer.count} {answer.ok}")
@@ -172,9 +178,12 @@ def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
 
 
 TRANSLATE_POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     found = request.translate(request.uri.user, plan=7)
-    request.reply(200, found.number + b" " + found.attrs if found else b"none")
+    request.reply(200, f"{found.number} {found.attrs}" if found else "none")
 """
 
 

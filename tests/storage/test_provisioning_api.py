@@ -406,7 +406,10 @@ def test_reload_changes_the_token_but_cannot_remove_it(start):
 
 
 CARRIER_POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.gateway:
@@ -414,7 +417,7 @@ async def on_request(request):
     elif await request.authorize():
         request.create_dialog()
         request.record_route()
-        if request.uri.user == b"112":
+        if request.uri.user == "112":
             request.change_uri(user="+4930110")
         await request.relay_to("carriers")
 """

@@ -25,7 +25,10 @@ from workers.storage.setup import filter_writable_database_urls, upgrade_tables
 pytestmark = pytest.mark.compiled
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
         return

@@ -18,5 +18,5 @@ def read_published_policies() -> dict[str, str]:
     return {
         name: text
         for name, text in sources.items()
-        if re.search(r"(?m)^(@sipherd\.|async def )on_request\(", text) and "@sipherd.on_every" not in text
+        if re.search(r"(?m)^@sipherd\.on_request\(", text) and "@sipherd.on_every" not in text
     }

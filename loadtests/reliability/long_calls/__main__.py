@@ -23,7 +23,10 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 _CONNECTED, _HUNG_UP = "CONFIRMED 200", "DISCONNECTED 200"
 _TOLERANCE_S = 2
 _POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog and request.came_by_our_route:
         request.relay()
     elif request.method == "REGISTER":

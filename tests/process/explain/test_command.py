@@ -20,6 +20,7 @@ from sipherd.explain import watchdog
 from sipherd.explain.calls import Call
 from sipherd.testing.fake_worker import address
 from tests.process.explain.nodes import ALICE, BOB, OFFLINE, PHONE_HOSTS, Node, shipped_set_ups
+from tests.support.policy_text import EVERY_REQUEST
 from workers.system.clocks import wall_ms
 
 MORE_SETTINGS = """
@@ -269,8 +270,8 @@ def test_replay_of_nothing_does_not_pass(explain, tmp_path):
     [
         "\ndef (",
         "\nimport no_such_module",
-        "async def on_request(request):\n request.authorize()",
-        "async def on_request(request):\n while True: pass",
+        f"{EVERY_REQUEST} request.authorize()",
+        f"{EVERY_REQUEST} while True: pass",
     ],
 )
 def test_broken_policy_is_reported_with_its_line(explain, tmp_path, monkeypatch, source):

@@ -7,8 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
+from proxy.api.public.server import create_public_server_api
+from proxy.api.public.values import to_public_target
+from proxy.api.server import PolicyBackgroundTask
 from proxy.core.async_operations import AsyncOperation, RunningAsyncOperations
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record
@@ -21,21 +24,32 @@ from proxy.limits.overload import (
     REQUEST_KIND_REGISTER_REFRESH,
     OverloadRules,
 )
-from proxy.registrar.lookup import Target, lookup
+from proxy.registrar.lookup import Target, lookup, target_for
 from proxy.sip.message import Message, parse
+from sipherd.testing.fake_worker import FakeWorker
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World, address
+from tests.support.policy_text import EVERY_REQUEST
 
 CALLER = address("192.0.2.1:5060")
 
 
 def with_policy(directory: Path, body: str, more: str = "", **options: Any) -> PolicyKit:
-    """Return a `PolicyKit` whose `on_request` runs `body`; `more` is appended to the script."""
+    """Return a `PolicyKit` whose `on_every_request` handler runs `body`; `more` is appended to the script."""
     script = directory / "routing.py"
     handler = textwrap.indent(textwrap.dedent(body).strip() + "\n", "    ")
-    imports = "from proxy.registrar.lookup import target_for\n"
-    script.write_text(f"{imports}async def on_request(request):\n{handler}{textwrap.dedent(more)}")
+    script.write_text(f"{EVERY_REQUEST}{handler}{textwrap.dedent(more)}")
     return PolicyKit(script, **options)
+
+
+def malformed_target(uri: bytes) -> sipherd.Target:
+    """Return a target with a URI that `sipherd.Target` would reject."""
+    return to_public_target(target_for(uri))
+
+
+def server_of(node: FakeWorker) -> sipherd.Server:
+    """Return the object that a handler without a request would receive."""
+    return create_public_server_api(PolicyBackgroundTask(node.worker))
 
 
 def request(
@@ -119,8 +133,8 @@ def overload(world: World, refreshes: bool = True) -> None:
     assert shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
 
 
-def raising_policy(error: BaseException) -> Callable[[Request], object]:
-    def policy(request: Request) -> None:
+def raising_policy(error: BaseException) -> Callable[[sipherd.Request], object]:
+    def policy(request: sipherd.Request) -> None:
         raise error
 
     return policy

@@ -2,29 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from proxy.api.request import Policy
+import sipherd
+from proxy.api.public.decorators import HandlerRegistration
+from proxy.api.public.handlers import PolicyHandlers
 from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, Sent, address
 from workers.policy.policy_script import RoutingScript, load_policy
 
-__all__ = ["SIGNING_SECRET", "START_UNIX_TIME_MS", "Sent", "World", "address", "policy_from"]
+__all__ = ["SIGNING_SECRET", "START_UNIX_TIME_MS", "Policy", "Sent", "World", "address"]
 
 DEFAULT_POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
 
 
-def policy_from(path: Path) -> Policy:
-    """Load a script and return its `on_request`."""
-    return load_policy(path).on_request
+Policy = Callable[[sipherd.Request], Coroutine[Any, Any, None]]
 
 
 def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
-    """Build a `RoutingScript` from a policy's module, ignoring other functions' topology hiding."""
+    """Return a script with `policy` as its `on_every_request` handler.
+
+    It counts as using what any function of the policy's module uses, except topology hiding.
+    """
     functions = (policy, *getattr(policy, "__globals__", {}).values())
     codes = [getattr(function, "__code__", None) for function in functions]
-    identifiers = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
-    return RoutingScript(policy, on_reply, referenced_identifiers=identifiers - {"hide", "stand_between"})
+    names = frozenset(name for code in codes for name in getattr(code, "co_names", ())) - {"hide_topology", "b2bua"}
+    by_decorator = {"on_every_request": policy, "on_reply": on_reply}
+    handlers = PolicyHandlers(
+        [HandlerRegistration(*item, (), {}, "") for item in by_decorator.items() if item[1]], names
+    )
+    return RoutingScript(handlers.route, handlers.on_reply, referenced_identifiers=names, handlers=handlers)
+
+
+def use_policy(world: FakeWorker, policy: Policy) -> None:
+    """Make `policy` the `on_every_request` handler of a running worker, and change nothing else."""
+    world.core.policy = script_of(policy).on_request
 
 
 class World(FakeWorker):

@@ -155,7 +155,7 @@ class MediaProxy(FakeRelaySet):
         return self.deliver(self.world.wait(seconds))
 
 
-def anchoring(*args: Any, **options: Any) -> Callable[..., Any]:
+def anchoring(**options: Any) -> Callable[..., Any]:
     """Return a policy that calls `anchor_media` with these arguments for every call."""
 
     async def policy(request) -> None:
@@ -164,7 +164,7 @@ def anchoring(*args: Any, **options: Any) -> Callable[..., Any]:
         elif request.in_dialog:
             request.relay()
         else:
-            assert request.anchor_media(*args, **options)
+            assert request.anchor_media(**options)
             request.relay(request.lookup())
 
     return policy
@@ -176,13 +176,11 @@ async def anchored(request) -> None:
 
 async def transferring(request) -> None:
     """Anchor the media of every call, and handle REFER as a transfer."""
-    call = await request.transfer() if request.method == "REFER" else request
-    if call is not None:
-        await anchored(call)
+    await (request.transfer() if request.method == "REFER" else anchored(request))
 
 
 async def anchored_b2bua(request) -> None:
     """Anchor the media of every call, in B2BUA mode."""
     if request.method == "INVITE" and not request.in_dialog:
-        request.stand_between()
+        request.b2bua()
     await anchored(request)

@@ -21,7 +21,10 @@ TRUNK = {
     }
 }
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.gateway:

@@ -46,13 +46,17 @@ certificate_url = "{OUR_URL}"
 authorities = "sti-ca.pem"
 """
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
         return
     request.record_route()
 {steps}
-    if request.fork is None and not request.final_status:
+    state = world.worker.running_policy
+    if state.fork is None and not state.final_status:
         request.relay()
 
 results = []
@@ -89,7 +93,8 @@ class Provider:
         self.kit = PolicyKit(settings=write_settings(directory, settings))
         self.kit.web.answers[OUR_URL] = (200, OUR_SIGNER.chain_pem)
         self.kit.web.answers[THEIR_URL] = (200, THEIR_SIGNER.chain_pem)
-        self.globals = self.kit.world.script.on_request.__globals__
+        self.globals = self.kit.world.script.namespace
+        self.globals["world"] = self.kit.world
         self.results: list[Any] = self.globals["results"]
 
     @property

@@ -226,4 +226,6 @@ class Site:
 INNER_VIA = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"
 DEFAULT_POLICY = (ROOT / "conf/routing.py").read_text()
 RESIDENTIAL_POLICY = (ROOT / "conf/examples/residential.py").read_text()
-HIDING_POLICY = tutorial_policy().replace("request.record_route()", "request.hide(call_id=True)")
+HIDING_POLICY = tutorial_policy().replace(
+    "request.screen_caller_id()", "request.hide_topology(call_id=True), request.screen_caller_id()"
+)

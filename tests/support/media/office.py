@@ -105,26 +105,24 @@ class Office:
 
     async def policy(self, request) -> None:
         if request.method == "REFER":
-            request = await request.transfer(**self.transfer_options)
-        if request is None:
-            return
-        if request.method == "REGISTER":
+            await request.transfer(**self.transfer_options)
+        elif request.method == "REGISTER":
             request.save()
         elif request.in_dialog:
             request.relay()
         else:
-            await self._route_call(request, request.uri.user.decode())
+            await self._route_call(request, request.uri.user)
 
     async def _route_call(self, request, user: str) -> None:
-        request.stand_between() if self.is_b2bua else request.record_route()
+        request.b2bua() if self.is_b2bua else request.record_route()
         # Only the policy can know that a phone which has sent no SDP yet insists on one profile.
         profiles = [phone.profile for phone in self.phones if phone.user in (user, "voicemail")]
-        caller = next((phone.profile for phone in self.phones if phone.at == request.source), "")
+        caller = next((phone.profile for phone in self.phones if phone.at.hostport.decode() == str(request.source)), "")
         if user not in self.unanchored_users and not self.names_profiles:
             request.anchor_media()
         elif user not in self.unanchored_users:
             request.anchor_media(
-                caller=caller if not request.message.body and request.dialog is None and caller != "webrtc" else "",
+                caller=caller if not request.body and request.dialog is None and caller != "webrtc" else "",
                 callee=profiles[0] if len(profiles) == 1 and profiles != ["webrtc"] else "",
                 **self.anchor_options,
             )
@@ -132,7 +130,7 @@ class Office:
         if user.startswith("*8"):
             await request.pick_up(user[2:])
         elif user == "701":
-            if not await request.fetch(user):
+            if not await request.unpark(user):
                 request.park(user)
         elif (await request.relay(request.lookup())).status >= 300 and len(profiles) > 1:
             request.relay(request.lookup("sip:voicemail@example.com"))

@@ -21,7 +21,6 @@ import orjson
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.public.request import to_public_request
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.layout import FLAG_RECORDED
 from proxy.features.dialog_tracking.failover.takeover_scan import TakeoverScan
@@ -225,14 +224,14 @@ class RecordingOffice(Office):
 
     async def policy(self, request) -> None:
         if request.method == "INFO":
-            is_started = to_public_request(request).record_to(request.message.body.decode(), **self.record_options)
+            is_started = request.record_to(request.message.body.decode(), **self.record_options)
             request.reply(200 if is_started else 503)
         else:
             await super().policy(request)
 
     def after_anchoring(self, request, user: str) -> None:
         if user not in self.unrecorded_users:
-            to_public_request(request).record_to("recorders", **self.record_options)
+            request.record_to("recorders", **self.record_options)
 
     def send(self, sender: Recorder, data: bytes) -> None:
         self._send(sender, data)

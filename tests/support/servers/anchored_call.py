@@ -25,8 +25,7 @@ async def call(request):
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request):
-    if new_call := await request.transfer():
-        await call(new_call)
+    await request.transfer()
 """
 
 

@@ -15,6 +15,7 @@ from sipherd.cluster_admin.file_sets import read_ignore_patterns
 from sipherd.cluster_admin.history import store_first_version
 from sipherd.cluster_admin.messages import Request, Response
 from sipherd.cluster_admin.plan import ApplyOptions, SharingRules
+from tests.support.policy_text import EVERY_REQUEST
 
 CONFIG = """[node]
 id = "file:node.id"
@@ -28,7 +29,7 @@ peers = { 1 = "tcp://127.0.0.1", 2 = "tcp://127.0.0.2", 3 = "tcp://127.0.0.3" }
 [location]
 capacity = 1000
 """
-POLICY = "FIRST = 0\n\n\n\nSECOND = 0\n\n\nasync def on_request(request):\n    request.reply(404)\n"
+POLICY = f"FIRST = 0\n\n\n\nSECOND = 0\n\n\n{EVERY_REQUEST}    request.reply(404)\n"
 
 
 class SimulatedNode:

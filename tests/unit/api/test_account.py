@@ -113,7 +113,7 @@ def test_policy_chooses_401_or_407(tmp_path, method, www, status):
 
 @pytest.mark.parametrize(("own", "status"), [(True, 403), (False, 299)])
 def test_policy_may_allow_any_from_identity(tmp_path, own, status):
-    policy = f"if await request.authorize(own={own}):\n    request.reply(299)"
+    policy = f"if await request.authorize(check_user={own}):\n    request.reply(299)"
     kit = with_policy(tmp_path, policy, users={"alice": "pw"})
     (datagram,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com")
     line = credentials(datagram.message, "MESSAGE", BOB, "alice", "pw")

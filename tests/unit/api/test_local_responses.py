@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sipherd.testing.policy_kit import PolicyKit
+from tests.support.policy_text import EVERY_REQUEST
 
 EDGE = "<sip:192.0.2.7;lr>"
 
@@ -16,12 +17,10 @@ EDGE = "<sip:192.0.2.7;lr>"
         ("INVITE", "180", 1),
         ("INVITE", "486", 0),
         ("REGISTER", "200", 0),
-        ("SUBSCRIBE", rf"200, headers=b'Record-Route: {EDGE}\r\n'", 1),
     ],
 )
 def test_response_that_creates_a_dialog_has_the_record_route(tmp_path, method, arguments, copies):
-    # Only the first policy API lets a policy add the header itself.
-    policy = f"async def on_request(request): request.reply({arguments})\n"
+    policy = f"{EVERY_REQUEST}    request.reply({arguments})\n"
     (tmp_path / "routing.py").write_text(policy)
     kit = PolicyKit(tmp_path / "routing.py")
     response, *_ = kit.request(method, "sip:bob@example.com", headers={"Record-Route": EDGE})

@@ -9,12 +9,15 @@ import pytest
 from sipherd.testing.policy_kit import PolicyKit
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
-    elif request.uri.user == b"park":
+    elif request.uri.user == "park":
         request.park("701")
-    elif not await request.fetch("701"):
+    elif not await request.unpark("701"):
         request.reply(404)
 """
 

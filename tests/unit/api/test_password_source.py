@@ -11,23 +11,28 @@ from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.sip.digest import compute_all_ha1s
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import PolicyKit, credentials
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.sip.wire import md5_hex_digest
 from workers.policy.policy_script import load_policy
 
 POLICY = """
-PASSWORDS = {b"alice": "secret", b"bob": "0xHA1", b"odd": 5, b"none": ""}
+import sipherd
 
+PASSWORDS = {"alice": "secret", "bob": "0xHA1", "odd": 5, "none": ""}
+
+@sipherd.password_source
 async def find_password(server, name, realm):
     server.count("asked")
     answer = await server.http_get("http://192.0.2.80/")
     if not answer.ok:
-        raise (OSError if name == b"alice" else LookupError)(answer.failure)
+        raise (OSError if name == "alice" else LookupError)(answer.failure)
     await server.sleep(0.5)
-    if name == b"broken":
+    if name == "broken":
         raise KeyError(name)
     return PASSWORDS.get(name)
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if await request.authorize():
         request.reply(200)
 """
@@ -150,8 +155,8 @@ def test_ha1_is_stored_in_column_of_its_algorithm(password, hashes):
 
 def test_find_password_must_be_async(tmp_path):
     file = tmp_path / "policy.py"
-    file.write_text("def find_password(s, n, r): pass\nasync def on_request(request): pass\n")
-    with pytest.raises(ConfigError, match="find_password must be an `async def`"):
+    file.write_text(f"{EVERY_REQUEST}    pass\n@sipherd.password_source\ndef find_password(s, n, r): pass\n")
+    with pytest.raises(ConfigError, match="password_source must decorate `async def"):
         load_policy(file)
 
 

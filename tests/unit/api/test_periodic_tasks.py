@@ -10,25 +10,27 @@ from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from sipherd.testing.policy_kit import PolicyKit
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.shm.processes import killed_at
 from workers.policy.policy_script import load_policy
 
 SCRIPT = """
-from proxy.api.server import every
+import sipherd
 
-@every(300)
+@sipherd.every(300)
 async def fetch_bans(server):
     server.table("begun").increment("runs")
     for address in (await server.http_get("http://192.0.2.80/bans")).json([]):
         server.ban(address, seconds=900)
 
-@every(10, tag="vip")
+@sipherd.every(10, tag="vip")
 async def slow(server):
     server.table("begun").increment("slow")
     await server.sleep(25)
     raise ValueError("at its end")
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     request.reply(404)
 """
 
@@ -94,15 +96,15 @@ def test_task_never_runs_concurrently(kit):
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        ("@every(0.9)\nasync def x(server): pass", "takes 1 to 2592000 seconds, not 0.9"),
-        ("@every(2592001)\nasync def x(server): pass", "takes 1 to"),
-        ("@every(5)\ndef x(server): pass", "must decorate an `async def`"),
-        ("\n".join(f"@every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),
+        ("@sipherd.every(0.9)\nasync def x(server): pass", "takes 1 to 2592000 seconds, not 0.9"),
+        ("@sipherd.every(2592001)\nasync def x(server): pass", "takes 1 to"),
+        ("@sipherd.every(5)\ndef x(server): pass", "must decorate `async def"),
+        ("\n".join(f"@sipherd.every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),
     ],
 )
 def test_invalid_task_definition_is_rejected(tmp_path, text, error):
     file = tmp_path / "policy.py"
-    file.write_text(f"from proxy.routing.server import every\n{text}\nasync def on_request(request): pass\n")
+    file.write_text(f"import sipherd\n{text}\n{EVERY_REQUEST}    pass\n")
     with pytest.raises(ConfigError, match=error):
         load_policy(file)
 
@@ -150,8 +152,8 @@ def test_crash_at_any_memory_write_starts_run_atomically():
     ],
 )
 def test_job_may_serve_many_phones_but_not_block_the_worker(tmp_path, loop, done, errors):
-    job = f"@every(300)\nasync def job(server):\n    {loop}\n    server.table('t').increment('n')\n"
-    (tmp_path / "policy.py").write_text(SCRIPT.replace("@every", "# ") + job)
+    job = f"@sipherd.every(300)\nasync def job(server):\n    {loop}\n    server.table('t').increment('n')\n"
+    (tmp_path / "policy.py").write_text(SCRIPT.replace("@sipherd.every", "# ") + job)
     kit = PolicyKit(tmp_path / "policy.py")
     kit.advance(60)
     assert kit.world.worker.features[PolicyServices].tables["t"].get("n") == done

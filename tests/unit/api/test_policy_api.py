@@ -17,6 +17,7 @@ from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit, as_datagram
 from tests.support.calls.bench import fill_pending_slots, with_policy
 from tests.support.features.gateway_calls import callee_sends
+from tests.support.policy_text import EVERY_REQUEST
 
 INVITE = """
     INVITE sip:bob:secret@Example.com;user=phone SIP/2.0
@@ -50,7 +51,7 @@ def relayed(kit: PolicyKit) -> bytes:
     return only_message(kit.receive(INVITE), "INVITE").data
 
 
-TO_BOB = "request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
+TO_BOB = "request.relay('sip:bob@192.0.2.2')\n"
 
 
 def test_unmodified_headers_are_forwarded_verbatim(kit: KitFactory) -> None:
@@ -64,14 +65,14 @@ def test_unmodified_headers_are_forwarded_verbatim(kit: KitFactory) -> None:
 def test_headers_are_added_removed_and_replaced(kit: KitFactory) -> None:
     sent = relayed(
         kit(
-            "request.add_header(b'X-New', b'one')\n"
-            "request.add_header(b'X-Gone', b'two')\n"
-            "assert request.remove_header(b'x-ODD') == 2\n"
-            "assert request.remove_header(b'x-odd') == 0\n"
-            "assert request.remove_header(b'X-gone') == 1\n"
+            "request.headers.add('X-New', 'one')\n"
+            "request.headers.add('X-Gone', 'two')\n"
+            "assert request.headers.pop('x-ODD') == 'spaced'\n"
+            "assert request.headers.pop('x-odd') is None\n"
+            "assert request.headers.pop('X-gone') == 'two'\n"
             "for host in ('192.0.2.6', '192.0.2.7'):\n"
-            "    request.replace_header(b'Contact', f'<sip:bob@{host}>')\n"
-            "    request.replace_header(b'P-Asserted-Identity', f'<sip:alice@{host}>')\n" + TO_BOB
+            "    request.headers['Contact'] = f'<sip:bob@{host}>'\n"
+            "    request.headers['P-Asserted-Identity'] = f'<sip:alice@{host}>'\n" + TO_BOB
         )
     )
     assert b"X-New: one\r\n" in sent
@@ -82,27 +83,27 @@ def test_headers_are_added_removed_and_replaced(kit: KitFactory) -> None:
     assert b"192.0.2.6" not in sent
 
 
-HOSTILE = [b"a\r\nVia: x", b"a\nb", b"a\rb", b"a\0b", b"\x7f"]
+HOSTILE = ["a\r\nVia: x", "a\nb", "a\rb", "a\0b", "\x7f"]
 
 
 @pytest.mark.parametrize("value", HOSTILE)
 @pytest.mark.parametrize(
     "call",
     [
-        "request.add_header(b'X', {})",
-        "request.replace_header(b'X-Odd', {})",
-        "request.add_header({}, b'x')",
-        "request.remove_header({})",
+        "request.headers.add('X', {})",
+        "request.headers['X-Odd'] = {}",
+        "request.headers.add({}, 'x')",
+        "del request.headers[{}]",
         "request.change_uri(user={})",
         "request.change_uri(host={})",
-        "request.change_from(display={})",
-        "request.change_from(uri=b'sip:' + {})",
-        "request.change_to(uri=b'sip:' + {})",
-        "request.reply(200, {}.decode())",
-        "request.reply(200, headers={})",
+        "request.change_from(name={})",
+        "request.change_from(uri='sip:' + {})",
+        "request.change_to(uri='sip:' + {})",
+        "request.reply(200, {})",
+        "request.reply(200, headers=[('X', {})])",
     ],
 )
-def test_control_characters_in_values_are_rejected(kit: KitFactory, call: str, value: bytes) -> None:
+def test_control_characters_in_values_are_rejected(kit: KitFactory, call: str, value: str) -> None:
     harness = kit(f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n")
     assert only_message(harness.receive(INVITE), "299")
 
@@ -115,12 +116,12 @@ def test_control_characters_in_values_are_rejected(kit: KitFactory, call: str, v
     ],
 )
 def test_core_headers_cannot_be_added_or_removed(kit: KitFactory, name: str) -> None:
-    for verb in (f"add_header(b'{name}', b'x')", f"remove_header(b'{name}')"):
+    for verb in (f"headers.add('{name}', 'x')", f"headers.pop('{name}')"):
         assert only_message(kit(f"request.{verb}").receive(INVITE), "500")
 
 
 def send_with_added_headers(kit: KitFactory, sizes: list[int]) -> list[Sent]:
-    return kit(f"for size in {sizes}:\n    request.add_header('X', 'x' * size)\n{TO_BOB}").receive(INVITE)
+    return kit(f"for size in {sizes}:\n    request.headers.add('X', 'x' * size)\n{TO_BOB}").receive(INVITE)
 
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "513")])
@@ -133,40 +134,40 @@ def test_added_headers_are_limited_only_by_the_size_of_the_message(kit: KitFacto
 
 
 def test_policy_that_adds_headers_without_end_fails(kit: KitFactory) -> None:
-    assert only_message(kit("while True:\n    request.add_header('X', 'x')").receive(INVITE), "500")
+    assert only_message(kit("while True:\n    request.headers.add('X', 'x')").receive(INVITE), "500")
 
 
 @pytest.mark.parametrize(
     ("change", "uri"),
     [
-        ("user=b'Carol'", "sip:Carol@Example.com;user=phone"),
-        ("user=b''", "sip:Example.com;user=phone"),
-        ("host=b'192.0.2.9'", "sip:bob:secret@192.0.2.9;user=phone"),
-        ("host=b'[2001:db8::1]', port=5070", "sip:bob:secret@[2001:db8::1]:5070;user=phone"),
+        ("user='Carol'", "sip:Carol@Example.com;user=phone"),
+        ("user=''", "sip:Example.com;user=phone"),
+        ("host='192.0.2.9'", "sip:bob:secret@192.0.2.9;user=phone"),
+        ("host='[2001:db8::1]', port=5070", "sip:bob:secret@[2001:db8::1]:5070;user=phone"),
         ("port=5070", "sip:bob:secret@example.com:5070;user=phone"),
     ],
 )
 def test_change_uri_replaces_parts_of_request_uri(kit: KitFactory, change: str, uri: str) -> None:
-    harness = kit(f"request.change_uri({change})\nrequest.reply(299, request.uri.raw.decode())\n")
+    harness = kit(f"request.change_uri({change})\nrequest.reply(299, str(request.uri))\n")
     assert only_message(harness.receive(INVITE), "299").line == f"299 {uri}"
 
 
-@pytest.mark.parametrize("user", [b"a@evil.example", b"a;b?c@d", b"a b", b"%zz", b"a:b"])
-def test_user_with_uri_delimiters_is_rejected(kit: KitFactory, user: bytes) -> None:
+@pytest.mark.parametrize("user", ["a@evil.example", "a;b?c@d", "a b", "%zz", "a:b"])
+def test_user_with_uri_delimiters_is_rejected(kit: KitFactory, user: str) -> None:
     harness = kit(f"request.change_uri(user={user!r})\nrequest.reply(299)\n")
     assert only_message(harness.receive(INVITE), "500")
 
 
 def test_changed_request_uri_is_looked_up_and_relayed(kit: KitFactory) -> None:
-    harness = kit("request.change_uri(user=b'carol')\nrequest.relay(request.lookup() or None)\n")
+    harness = kit("request.change_uri(user='carol')\nrequest.relay(request.lookup() or None)\n")
     harness.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
     sent = only_message(harness.receive(INVITE), "INVITE")
     assert str(sent) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
 
 
 CHANGE_FROM_AND_TO = (
-    "request.change_from(display=b'Sales \"north\"', uri=b'sip:+4930@example.com')\n"
-    "request.change_to(uri=b'sip:bob@intern.example.com')\n" + TO_BOB
+    "request.change_from(name='Sales \"north\"', uri='sip:+4930@example.com')\n"
+    "request.change_to(uri='sip:bob@intern.example.com')\n" + TO_BOB
 )
 
 
@@ -208,17 +209,17 @@ def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: KitFactory)
 @pytest.mark.parametrize(
     ("changes", "name"),
     [
-        (("display=b''",), "<sip:alice@example.com>"),
-        (("uri=b'sip:a@example.org'",), '"Alice \\"A\\" B" <sip:a@example.org>'),
+        (("name=''",), "<sip:alice@example.com>"),
+        (("uri='sip:a@example.org'",), '"Alice \\"A\\" B" <sip:a@example.org>'),
         (("user='5'",), '"Alice \\"A\\" B" <sip:5@example.com>'),
-        (("uri='sip:a@example.org', display=''", "user='5'"), "<sip:5@example.org>"),
-        (("uri='sip:a@example.org', user='5', display=''",), "<sip:5@example.org>"),
-        (("user='5'", "display='x'", "host='example.net'"), '"x" <sip:5@example.net>'),
-        (("display='x', user='5'", "uri='sip:b@example.net'"), '"x" <sip:b@example.net>'),
+        (("uri='sip:a@example.org', name=''", "user='5'"), "<sip:5@example.org>"),
+        (("uri='sip:a@example.org', user='5', name=''",), "<sip:5@example.org>"),
+        (("user='5'", "name='x'", "host='example.net'"), '"x" <sip:5@example.net>'),
+        (("name='x', user='5'", "uri='sip:b@example.net'"), '"x" <sip:b@example.net>'),
     ],
 )
 def test_successive_from_and_to_changes_accumulate(kit, changes, name):
-    lines = "request.change_to('Alice \"A\" B', 'sip:alice@example.com')\n"
+    lines = "request.change_to(name='Alice \"A\" B', uri='sip:alice@example.com')\n"
     for change in changes:
         lines += f"request.change_from({change})\nrequest.change_to({change})\n"
     sent = relayed(kit(lines + TO_BOB))
@@ -226,7 +227,7 @@ def test_successive_from_and_to_changes_accumulate(kit, changes, name):
     assert f"\r\nTo: {name};p=q\r\n".encode() in sent
 
 
-@pytest.mark.parametrize("work", ["change_from(display=b'x')", "create_dialog()"])
+@pytest.mark.parametrize("work", ["change_from(name='x')", "create_dialog()"])
 def test_change_from_and_create_dialog_fail_in_dialog(tmp_path: Path, work: str) -> None:
     harness = with_policy(tmp_path, f"request.{work}\nrequest.reply(299)", profiles=[])
     text = INVITE.replace(";p=q", ";tag=there")
@@ -236,9 +237,9 @@ def test_change_from_and_create_dialog_fail_in_dialog(tmp_path: Path, work: str)
 # -- Timeouts -------------------------------------------------------------------------------------
 
 PATIENT = (
-    "outcome = await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=20)\n"
+    "outcome = await request.relay('sip:bob@192.0.2.2', timeout=20)\n"
     "if outcome.status == 408:\n"
-    "    await request.relay([target_for(b'sip:voicemail@192.0.2.20')])\n"
+    "    await request.relay('sip:voicemail@192.0.2.20')\n"
 )
 
 
@@ -279,9 +280,9 @@ def test_remove_auto_answer_strips_intercom_headers(kit: KitFactory, line: str, 
 @pytest.mark.parametrize(
     ("change", "removed", "left"),
     [
-        ("remove_header('Alert-Info')", 2, []),
-        ("replace_header('Alert-Info', '<bell>')", 2, [b"<bell>"]),
-        ("remove_header('Subject')", 3, [b"<a>, <b>"]),
+        ("headers.pop('Alert-Info')", 2, []),
+        ("headers['Alert-Info'] = '<bell>'", 2, [b"<bell>"]),
+        ("headers.pop('Subject')", 3, [b"<a>, <b>"]),
     ],
 )
 def test_remove_auto_answer_keeps_alert_info_set_by_policy(
@@ -329,14 +330,14 @@ def test_2xx_from_cancelled_branch_wins_the_call(kit: KitFactory) -> None:
 
 
 def test_relay_timeout_yields_408(kit: KitFactory) -> None:
-    harness = kit("await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=5)\n")
+    harness = kit("await request.relay('sip:bob@192.0.2.2', timeout=5)\n")
     harness.world.worker.invite_timeout_s = 60  # the default when a relay has no timeout
     only_message(harness.receive(INVITE), "INVITE")
     assert only_message(harness.advance(5.1), "408")
 
 
 def test_timeout_covers_all_branches_together(kit: KitFactory) -> None:
-    harness = kit("await request.relay(request.lookup(), silence=2, timeout=5)\n")
+    harness = kit("await request.relay(request.lookup(), response_timeout=2, timeout=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
         harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
     harness.answer(harness.receive(INVITE)[1], 180)
@@ -347,9 +348,9 @@ def test_timeout_covers_all_branches_together(kit: KitFactory) -> None:
 
 def test_outcome_includes_the_response(kit: KitFactory) -> None:
     harness = kit(
-        "outcome = await request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
-        "contact = outcome.response.named(b'contact')[0]\n"
-        "await request.relay([target_for(contact.strip(b'<>'))])\n"
+        "outcome = await request.relay('sip:bob@192.0.2.2')\n"
+        "contact = outcome.response.headers['contact']\n"
+        "await request.relay(contact.strip('<>'))\n"
     )
     invite = only_message(harness.receive(INVITE), "INVITE")
     moved = only_message(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
@@ -358,7 +359,7 @@ def test_outcome_includes_the_response(kit: KitFactory) -> None:
 
 
 def test_first_2xx_wins_and_cancels_other_branches(kit: KitFactory) -> None:
-    harness = kit("await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51, 52)])\n")
+    harness = kit("await request.relay(['sip:1@192.0.2.%d' % n for n in (50, 51, 52)])\n")
     first, second, third = harness.receive(INVITE)[1:]
     for datagram in (first, second):
         harness.answer(datagram, 180)
@@ -371,8 +372,8 @@ def test_first_2xx_wins_and_cancels_other_branches(kit: KitFactory) -> None:
 
 def test_timeout_cancel_does_not_inherit_earlier_reason(kit: KitFactory) -> None:
     harness = kit(
-        "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51)])\n"
-        "await request.relay([target_for(b'sip:1@192.0.2.52')], timeout=5)\n"
+        "await request.relay(['sip:1@192.0.2.%d' % n for n in (50, 51)])\n"
+        "await request.relay('sip:1@192.0.2.52', timeout=5)\n"
         "request.reply(480)\n"
     )
     first, second = harness.receive(INVITE)[1:]
@@ -429,7 +430,7 @@ def test_request_values_persist_across_await(kit: KitFactory) -> None:
 @pytest.mark.parametrize(
     "work",
     [
-        "relay([target_for(b'sip:bob@192.0.2.2')], timeout=0.1)",
+        "relay('sip:bob@192.0.2.2', timeout=0.1)",
         "sleep(0.1)",
         "http_get('http://192.0.2.80/')",
         "sql_query('SELECT 1')",
@@ -463,7 +464,7 @@ G729
 
 
 def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
-    harness = kit("said = request.description\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n")
+    harness = kit("said = request.sdp\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n")
     streams = "m=audio 4 RTP/AVP 0\na=sendonly\nm=video 8 RTP/AVP 96"
     text = WITH_BODY.strip().replace("l: 4\n", "").replace("G729", streams)
     assert only_message(harness.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
@@ -476,11 +477,11 @@ def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
         ("'text', 'text/plain'", "4", "text/plain", b"text"),
         ("b''", "0", None, b""),
         ("b'x', 'a/b'); request.replace_body(''); request.replace_body('yy'", "2", "application/sdp", b"yy"),
-        ("b''); request.replace_header('Content-Type', 'a/b'); request.replace_body('y'", "1", "a/b", b"y"),
+        ("b''); request.headers['Content-Type'] = 'a/b'; request.replace_body('y'", "1", "a/b", b"y"),
     ],
 )
 def test_replaced_body_is_forwarded(kit: KitFactory, argument: str, length: str, kind: str, body: bytes) -> None:
-    harness = kit(f"request.replace_body({argument})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
+    harness = kit(f"request.replace_body({argument})\nrequest.headers.add('X-New', 'one')\n" + TO_BOB)
     sent = only_message(harness.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
     assert sent.message.body == body
     assert (sent.header("Content-Length"), sent.header("Content-Type")) == (length, kind)
@@ -491,7 +492,7 @@ def test_added_body_needs_content_type(kit: KitFactory) -> None:
     harness = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
     sent = only_message(harness.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
-    with_type = kit("request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
+    with_type = kit("request.headers.add('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
     assert relayed(with_type).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
     for empty_arguments in ("''", "'', 'a/b'"):
         assert b"Content-Type" not in relayed(kit(f"request.replace_body({empty_arguments})\n{TO_BOB}"))
@@ -505,11 +506,11 @@ def test_added_body_needs_content_type(kit: KitFactory) -> None:
 
 # -- replies --------------------------------------------------------------------------------------
 
-RECORDED = "await request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
+RECORDED = "await request.relay('sip:bob@192.0.2.2')\n"
 
 
 def on_reply_source(body: str) -> str:
-    return "\ndef on_reply(request, reply):\n" + textwrap.indent(textwrap.dedent(body), "    ")
+    return "\n@sipherd.on_reply\ndef on_reply(request, reply):\n" + textwrap.indent(textwrap.dedent(body), "    ")
 
 
 def test_on_reply_changes_forwarded_responses(kit: KitFactory) -> None:
@@ -519,11 +520,11 @@ def test_on_reply_changes_forwarded_responses(kit: KitFactory) -> None:
             """
             if reply.status == 183:
                 reply.drop()
-            reply.add_header(b"X-Via", request.uri.host)
-            reply.add_header("X-Said", f"{reply.reason.decode()} to {reply.method}")
-            reply.remove_header(b"Server")
-            reply.replace_header(b"Contact", b"<sip:Bob@192.0.2.99>")
-            reply.add_header("X-From", reply.target.uri)
+            reply.headers.add("X-Via", request.uri.host)
+            reply.headers.add("X-Said", f"{reply.reason} to {reply.method}")
+            del reply.headers["Server"]
+            reply.headers["Contact"] = "<sip:Bob@192.0.2.99>"
+            reply.headers.add("X-From", str(reply.target.uri))
             """
         ),
     )
@@ -556,7 +557,7 @@ def test_reliable_provisional_response_cannot_be_dropped(kit: KitFactory) -> Non
 
 @pytest.mark.parametrize("status", [200, 486])
 def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: KitFactory, status: int) -> None:
-    harness = kit(RECORDED, on_reply_source("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
+    harness = kit(RECORDED, on_reply_source("reply.headers.add('X-Seen', '1')\nreply.drop()"))
     invite = only_message(harness.receive(INVITE), "INVITE")
     up = only_message(harness.answer(invite, status), str(status))
     assert up.header("X-Seen") is None, "the changes of a failing handler are discarded"
@@ -577,8 +578,8 @@ def test_reload_may_remove_on_reply_during_ringing(kit: KitFactory) -> None:
 
 
 def test_on_reply_must_not_be_async(kit: KitFactory) -> None:
-    with pytest.raises(ConfigError, match="plain `def`"):
-        kit("pass\n", "\nasync def on_reply(request, reply):\n    pass\n")
+    with pytest.raises(ConfigError, match="must decorate `def handler"):
+        kit("pass\n", "\n@sipherd.on_reply\nasync def on_reply(request, reply):\n    pass\n")
 
 
 # -- Policy errors --------------------------------------------------------------------------------
@@ -591,7 +592,7 @@ def test_policy_without_response_yields_500_and_is_logged(kit: KitFactory) -> No
 
 
 def test_policy_error_logs_traceback_once_and_is_always_counted(kit: KitFactory) -> None:
-    harness = kit("if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.message.cseq)\n")
+    harness = kit("if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.cseq)\n")
     for _ in range(25):
         assert only_message(harness.request("MESSAGE", "sip:bob@example.com"), "500")
     assert only_message(harness.request("OPTIONS", "sip:bob@example.com"), "500")
@@ -600,17 +601,17 @@ def test_policy_error_logs_traceback_once_and_is_always_counted(kit: KitFactory)
     assert "routing.py" in str(errors[0]["trace"])
     assert [*errors[0]][:2] == ["at", "error"]
     assert [str(fields["at"]).rpartition("/")[2] for fields in errors] == [
+        "routing.py:6",
+        "routing.py:6",
         "routing.py:5",
-        "routing.py:5",
-        "routing.py:4",
     ]
     assert harness.count("sipherd:policy_errors") == 26
 
 
 FAILOVER = """
 for number in (50, 51):
-    target = target_for(b"sip:1@192.0.2.%d" % number)
-    outcome = await request.relay([target], silence=5)
+    target = "sip:1@192.0.2.%d" % number
+    outcome = await request.relay([target], response_timeout=5)
     if outcome.status != 408:
         return
 """
@@ -642,7 +643,7 @@ def test_slow_dns_lookup_counts_against_response_timeout(kit: KitFactory) -> Non
 
 
 def test_message_is_not_sent_after_its_timeout(kit: KitFactory) -> None:
-    harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("silence", "timeout"))
+    harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("response_timeout", "timeout"))
     harness.world.names = {b"gw50.example.net": (address("192.0.2.50:5060"),)}
     harness.world.is_dns_delayed = True
     harness.request("MESSAGE", "sip:1@example.com")
@@ -653,15 +654,14 @@ def test_message_is_not_sent_after_its_timeout(kit: KitFactory) -> None:
 
 def test_removed_proxy_require_is_not_enforced(kit: KitFactory) -> None:
     needs = {"Proxy-Require": "telepathy"}
-    for work, line in (("remove_header('Proxy-Require')", "MESSAGE"), ("remove_header('X')", "420")):
+    for work, line in (("headers.pop('Proxy-Require')", "MESSAGE"), ("headers.pop('X')", "420")):
         harness = kit(f"request.{work}\n{TO_BOB}")
         assert only_message(harness.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
 
 
 def test_response_timeout_applies_only_to_its_own_relay(kit: KitFactory) -> None:
     harness = kit(
-        "await request.relay([target_for(b'sip:1@192.0.2.50')], silence=1)\n"
-        "await request.relay([target_for(b'sip:1@192.0.2.51')])\n"
+        "await request.relay('sip:1@192.0.2.50', response_timeout=1)\nawait request.relay('sip:1@192.0.2.51')\n"
     )
     harness.receive(INVITE)
     assert harness.advance(1.1)[-1].to.host == b"192.0.2.51"
@@ -669,7 +669,7 @@ def test_response_timeout_applies_only_to_its_own_relay(kit: KitFactory) -> None
 
 
 def test_message_is_not_retransmitted_to_address_after_failover(kit: KitFactory) -> None:
-    harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=1)\n")
+    harness = kit("await request.relay('sip:1@gw.example.net', response_timeout=1)\n")
     addresses = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     harness.world.names = {b"gw.example.net": addresses}
     harness.request("MESSAGE", "sip:1@example.com")
@@ -689,7 +689,7 @@ def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: KitFacto
 
 
 def test_each_resolved_address_has_its_own_response_timeout(kit: KitFactory) -> None:
-    harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=4)\n")
+    harness = kit("await request.relay('sip:1@gw.example.net', response_timeout=4)\n")
     addresses = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     harness.world.names = {b"gw.example.net": addresses}
     first = only_message(harness.receive(INVITE), "INVITE")
@@ -703,7 +703,7 @@ def test_each_resolved_address_has_its_own_response_timeout(kit: KitFactory) -> 
 @pytest.mark.parametrize(("status", "hangs_up", "expected"), [(500, False, "500"), (503, True, "487")])
 def test_only_503_fails_over_to_next_address(kit: KitFactory, status: int, hangs_up: bool, expected: str) -> None:
     """Any other response shows that the server is up (RFC 3263 §4.3)."""
-    harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
+    harness = kit("await request.relay('sip:1@gw.example.net')\n")
     harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))}
     invite = only_message(harness.receive(INVITE), "INVITE")
     if hangs_up:
@@ -715,7 +715,7 @@ def test_only_503_fails_over_to_next_address(kit: KitFactory, status: int, hangs
 
 def test_second_address_may_ring_for_a_long_time(kit: KitFactory) -> None:
     """Its 200 is still forwarded after the first address's transaction has been removed."""
-    harness = kit("request.relay([target_for('sip:1@gw.example.net')])\n")
+    harness = kit("request.relay('sip:1@gw.example.net')\n")
     harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))}
     first = only_message(harness.receive(INVITE), "INVITE")
     second = only_message(harness.answer(first, 503), "INVITE")
@@ -725,7 +725,7 @@ def test_second_address_may_ring_for_a_long_time(kit: KitFactory) -> None:
 
 
 def test_delivered_message_is_not_sent_to_name_resolved_later(kit: KitFactory) -> None:
-    harness = kit("request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])")
+    harness = kit("request.relay([f'sip:1@{at}' for at in ('gw.example.net', '192.0.2.2')])")
     harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"),)}
     harness.world.is_dns_delayed = True
     harness.answer(only_message(harness.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
@@ -743,7 +743,7 @@ def test_default_ring_timeout_applies_only_to_invite(kit: KitFactory) -> None:
 
 
 def test_response_timeout_spares_ringing_branch_then_tries_next_group(kit: KitFactory) -> None:
-    harness = kit("await request.relay(request.lookup(), silence=5)\n")
+    harness = kit("await request.relay(request.lookup(), response_timeout=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
         harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
     ringing, silent = harness.receive(INVITE)[1:]
@@ -753,38 +753,36 @@ def test_response_timeout_spares_ringing_branch_then_tries_next_group(kit: KitFa
     assert "192.0.2.4:5060 INVITE sip:bob@192.0.2.4:5060" in lines(again)
 
 
-# -- text and bytes -------------------------------------------------------------------------------
+# -- Names and values -----------------------------------------------------------------------------
 
 NAMING = """
-    request.change_uri(user=as_given('carol'), host=as_given('example.com'))
-    request.change_from(display=as_given('Sales'), uri=as_given('sip:Desk@example.com'))
-    request.change_to(as_given('Carol'), user=as_given('Carol'))
-    request.add_header(as_given('X-New'), as_given('One'))
-    request.replace_header(as_given('X-Other'), as_given('Two'))
-    assert request.remove_header(as_given('x-odd')) == 2
-    assert request.message.named(as_given('X-Odd')) == [b'spaced', b'again']
-    assert request.uri.param(as_given('user')) == b'phone'
-    assert request.message.from_addr.param(as_given('x')) == b'y'
-    assert request.pipe(as_given('calls'), 3)
-    assert request.join_profile(as_given('caller'), as_given('Alice'), limit=1)
-    assert request.profile_size(as_given('caller'), as_given('Alice')) == 1
-    assert request.profile_size(as_given('caller'), as_given('alice')) == 0
-    assert request.dialog.set_variable(as_given('Account'), as_given('17 B'))
-    assert request.dialog.variable(as_given('Account')) == b'17 B'
-    assert request.leave_profile(as_given('caller'), as_given('Alice'))
-    assert request.profile_size(as_given('caller')) == 0
-    assert request.check_source_address(0, as_given('x')) is None
-    assert request.routes(as_given('0301')) and not request.routes(as_given('7'))
-    assert not request.routes(as_given('0301'), group=9)
-    request.relay(request.lookup(as_given('sip:bob@example.com')))
+    request.change_uri(user='carol', host='example.com')
+    request.change_from(name='Sales', uri='sip:Desk@example.com')
+    request.change_to(name='Carol', user='Carol')
+    request.headers.add('X-New', 'One')
+    request.headers['X-Other'] = 'Two'
+    del request.headers['x-odd']
+    assert request.received.headers.get_all('X-Odd') == ['spaced', 'again']
+    assert request.uri.params['user'] == 'phone'
+    assert sipherd.NameAddr(request.headers['From']).params['x'] == 'y'
+    assert request.rate_limit('calls', 3)
+    assert request.join_profile('caller', 'Alice', limit=1)
+    assert request.profile_size('caller', 'Alice') == 1
+    assert request.profile_size('caller', 'alice') == 0
+    assert request.dialog.set_variable('Account', '17 B')
+    assert request.dialog.variable('Account') == '17 B'
+    assert request.leave_profile('caller', 'Alice')
+    assert request.profile_size('caller') == 0
+    assert request.check_source_address(0, 'x') is None
+    assert request.routes('0301') and not request.routes('7')
+    assert not request.routes('0301', group=9)
+    request.relay(request.lookup('sip:bob@example.com'))
 """
 
 
-@pytest.mark.parametrize("as_given", [str, str.encode])
-def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
-    """A policy may pass str or bytes; values from the network are always bytes."""
+def test_names_and_values_keep_their_case(tmp_path: Path) -> None:
     script = tmp_path / "routing.py"
-    script.write_text(f"as_given = {as_given.__qualname__}\nasync def on_request(request):{NAMING}")
+    script.write_text(f"{EVERY_REQUEST}{NAMING}")
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     harness = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"030": ["north"]})
     harness.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -795,8 +793,8 @@ def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
     assert harness.log == []
 
 
-def test_target_for_accepts_str(kit: KitFactory) -> None:
-    harness = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
+def test_target_takes_a_next_hop(kit: KitFactory) -> None:
+    harness = kit("request.relay([sipherd.Target('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
     assert str(only_message(harness.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
 
 
@@ -810,10 +808,9 @@ def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
     assert harness.world.log.events == [(level, "Said", fields) for level in levels]
 
 
-@pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
-def test_reply_accepts_str_or_bytes(kit: KitFactory, text: str) -> None:
-    arguments = [text.format(argument) for argument in ("Too many", "X: Y\\r\\n", " Why\\n")]
-    response = only_message(kit("request.reply(486, {}, {}, {})\n".format(*arguments)).receive(INVITE), "486")
+@pytest.mark.parametrize("body", [" Why\n", b" Why\n"])
+def test_reply_takes_a_reason_headers_and_a_body(kit: KitFactory, body: str | bytes) -> None:
+    response = only_message(kit(f"request.reply(486, 'Too many', {{'X': 'Y'}}, {body!r})").receive(INVITE), "486")
     assert response.line == "486 Too many"
     assert response.header("X") == "Y"
     assert response.message.body == b" Why\n"
@@ -823,8 +820,8 @@ def test_reply_accepts_str_or_bytes(kit: KitFactory, text: str) -> None:
 
 
 PREDICATES_POLICY = """
-names = "is_for_us is_emergency is_from_us is_from_colleague is_anonymous has_identity has_route"
-names += " is_registered is_unsupported came_by_our_route behind_nat must_authenticate"
+names = "is_for_us is_emergency is_from_us is_same_domain is_anonymous has_identity has_route"
+names += " is_registered is_method_unsupported came_by_our_route behind_nat must_authenticate"
 request.reply(299, " ".join(each for each in names.split() if getattr(request, each)))
 """
 ALICE, EVE, UNKNOWN_USER = "alice@example.com", "eve@example.net", "anonymous@anonymous.invalid"
@@ -837,9 +834,9 @@ CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonc
 @pytest.mark.parametrize(
     ("caller", "uri", "header", "seen"),
     [
-        (ALICE, BOB, "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
+        (ALICE, BOB, "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_same_domain"),
         (ALICE, EXTERNAL_URI, "", LOCAL_CALLER_PREDICATES),
-        ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
+        ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_same_domain"),
         ("alice@192.0.2.100:9", "sip:bob@192.0.2.100", "", AT_BOB),  # not a local port
         (EVE, BOB, "", AT_BOB),
         ("eve@notexample.com", BOB, "", AT_BOB),
@@ -847,7 +844,7 @@ CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonc
         (UNKNOWN_USER, BOB, "", f"{AT_BOB} is_anonymous"),
         (
             *(UNKNOWN_USER, BOB, PREFERRED_IDENTITY.format(ALICE)),
-            f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague is_anonymous has_identity",
+            f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_same_domain is_anonymous has_identity",
         ),
         (UNKNOWN_USER, BOB, PREFERRED_IDENTITY.format(EVE), f"{AT_BOB} is_anonymous has_identity"),
         (
@@ -886,18 +883,18 @@ def test_request_predicates_for_caller_and_callee(tmp_path, caller, uri, header,
         assert {*response.message.reason.decode().split()} - {"Unknown"} == {*seen.split()}
 
 
-@pytest.mark.parametrize("work", ["watch(", "pick_up('bob', ", "fetch('700', "])
+@pytest.mark.parametrize("work", ["accept_subscription(", "pick_up('bob', ", "unpark('700', "])
 @pytest.mark.parametrize("strangers", [False, True])
-def test_unauthenticated_callers_need_strangers_option(tmp_path, work, strangers):
-    body = f"if not await request.{work}strangers={strangers}):\n    request.reply(404)"
+def test_unauthenticated_callers_need_the_option_other_domains(tmp_path, work, strangers):
+    body = f"if not await request.{work}other_domains={strangers}):\n    request.reply(404)"
     harness = with_policy(tmp_path, body, profiles=[])
-    method = "SUBSCRIBE" if work == "watch(" else "INVITE"
+    method = "SUBSCRIBE" if work == "accept_subscription(" else "INVITE"
     sent = harness.request(method, BOB, caller=f"sip:{EVE}", headers={"Event": "dialog"})
     assert (sent[-1].message.status != 403) is strangers
 
 
 def test_register_is_not_topology_hidden(kit: KitFactory) -> None:
-    harness = kit("request.hide()\n" + TO_BOB)
+    harness = kit("request.hide_topology()\n" + TO_BOB)
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
     sent = only_message(harness.request("REGISTER", "sip:example.org", headers=contact), "REGISTER")
     assert (sent.header("Contact"), sent.message.via_count) == (contact["Contact"], 2)
@@ -920,8 +917,8 @@ def test_address_entry_matches_transport_and_pattern(
     assert response.line == f"299 {matches}"
 
 
-@pytest.mark.parametrize(("port", "group"), [(5060, 7), (5061, -1)])
-def test_address_group_may_match_a_single_port(kit: KitFactory, port: int, group: int) -> None:
+@pytest.mark.parametrize(("port", "group"), [(5060, 7), (5061, None)])
+def test_address_group_may_match_a_single_port(kit: KitFactory, port: int, group: int | None) -> None:
     harness = kit("request.reply(299, str(request.source_group))\n")
     harness.add_address(7, "192.0.2.1", port=5060)
     response = only_message(harness.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
@@ -946,10 +943,10 @@ def test_sql_execute_returns_number_of_changed_rows(kit: KitFactory) -> None:
 
 
 @pytest.mark.parametrize(("names", "certificate_names"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
-def test_peer_names_come_from_tls_certificate(
+def test_certificate_names_come_from_tls_certificate(
     kit: KitFactory, names: bytes, certificate_names: tuple[str, ...]
 ) -> None:
-    harness = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
+    harness = kit("request.reply(299, f'{request.transport}: {request.certificate_names}')\n")
     source = address_with_transport(address("192.0.2.1:5061"), TLS, 7, names)
     (response,) = harness.world.deliver(as_datagram(INVITE), source)
     assert response.line == f"299 tls: {certificate_names}"
@@ -957,7 +954,7 @@ def test_peer_names_come_from_tls_certificate(
 
 def test_capability_headers_appear_once_in_options_response(kit: KitFactory) -> None:
     """A header set by the policy replaces the default one (RFC 3261 §11.2)."""
-    harness = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
+    harness = kit("request.reply(200, headers={'ALLOW': 'OPTIONS'} if request.uri.user else None)\n")
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
         (response,) = harness.request("OPTIONS", uri)
         values = [response.message.named(name) for name in (b"Allow", b"Accept", b"Supported")]
@@ -969,7 +966,7 @@ def test_capability_headers_appear_once_in_options_response(kit: KitFactory) -> 
 def test_rejected_or_dropped_call_leaves_its_profile(tmp_path: Path, end: str) -> None:
     script = tmp_path / "routing.py"
     script.write_text(
-        "async def on_request(request):\n"
+        f"{EVERY_REQUEST}"
         "    request.join_profile('caller', 'alice')\n"
         f"    request.log('size', calls=request.profile_size('caller'))\n    request.{end}\n"
     )
@@ -984,7 +981,7 @@ def test_rejected_or_dropped_call_leaves_its_profile(tmp_path: Path, end: str) -
 def test_call_joining_profile_after_last_relay_leaves_it(tmp_path: Path, end: str, hangs_up: bool) -> None:
     body = f"""
         request.log('size', calls=request.profile_size('caller'))
-        await request.relay([target_for(b'sip:bob@nowhere.example')])
+        await request.relay('sip:bob@nowhere.example')
         await request.sleep(1)
         request.join_profile('caller', 'alice')
         {end}

@@ -1,11 +1,12 @@
-"""Tests for the policy's `Request` object: replies, outcomes and errors."""
+"""Tests for the request object: replies, outcomes and errors."""
 
 from __future__ import annotations
 
 import pytest
 
-from proxy.api.request import Request
+from proxy.api.public.request import to_public_request
 from proxy.constants import TCP, TLS
+from proxy.core.proxy_request import ProxyRequest, make_proxy_request
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address, address_with_transport
@@ -15,8 +16,8 @@ from tests.support.calls.world import Sent, World, address
 BOB = address("192.0.2.2:5060")
 
 
-def policy_request(node: World, **options: str) -> Request:
-    return Request(node.worker, request(**options), CALLER, 0)  # type: ignore[arg-type]
+def policy_request(node: World, **options: str) -> ProxyRequest:
+    return make_proxy_request(node.worker, request(**options), CALLER, 0)  # type: ignore[arg-type]
 
 
 def test_response_is_sent_only_to_source_host(tmp_path):
@@ -24,7 +25,7 @@ def test_response_is_sent_only_to_source_host(tmp_path):
     source = address("203.0.113.5:40001")
 
     def goes_to(via: str, source: Address = source) -> str:
-        received = Request(node.worker, request(vias=(via,)), source, 0)
+        received = make_proxy_request(node.worker, request(vias=(via,)), source, 0)
         return received.reply_address().hostport.decode()
 
     assert goes_to("203.0.113.5:5062;branch=z9hG4bKa") == "203.0.113.5:5062"
@@ -96,7 +97,7 @@ def test_relay_to_no_targets_yields_480(tmp_path):
 
 @pytest.mark.parametrize("options", [{}, {"profiles": []}])
 def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
-    policy = "await request.relay(request.lookup())\nrequest.relay([])"
+    policy = "await request.relay(request.lookup())\nrequest.reply((await request.relay([])).status)"
     kit = with_policy(tmp_path, policy, domains=["example.com"], **options)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)
@@ -127,7 +128,7 @@ def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
 
 
 def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
-    async def curious(request: Request) -> None:
+    async def curious(request: ProxyRequest) -> None:
         raise BadMessage("Contact: no URI", 400)
 
     node = world(tmp_path)
@@ -148,8 +149,8 @@ def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
         ("sip:alice@notexample.com", "False False"),
     ],
 )
-def test_is_from_colleague_implies_is_from_us(tmp_path, caller, expected):
-    body = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
+def test_is_same_domain_implies_is_from_us(tmp_path, caller, expected):
+    body = "request.reply(200, f'{request.is_same_domain} {request.is_from_us}')"
     sent = with_policy(tmp_path, body).request("OPTIONS", "sip:bob@example.com", caller=caller)
     assert sent[-1].line == f"200 {expected}"
 
@@ -160,7 +161,7 @@ def test_is_from_colleague_implies_is_from_us(tmp_path, caller, expected):
         ("reply(200, str(request.remove_identity()))", "200 2"),
         ("reply(699, 'x')", "699 x"),
         ("reply(700)", "500"),
-        ("reply(200, headers='X: \\0\\r\\n')", "500"),
+        ("reply(200, headers={'X': '\\0'})", "500"),
         ("reply(200, str(len(request.lookup('sip:bob@example.com'))))", "200 1"),
         ("reply(200, str(len(request.lookup('sips:bob@example.com'))))", "200 0"),
         ("reply(200, str(len(request.lookup('sip:deaf@example.com'))))", "200 0"),
@@ -181,9 +182,13 @@ def test_www_argument_selects_401_or_407(tmp_path, method, www, status):
     assert kit.request(method, "sip:example.com", to="sip:alice@example.com")[-1].message.status == status
 
 
-def test_peer_names_lists_all_certificate_names(tmp_path):
+def test_certificate_names_lists_all_names(tmp_path):
     source = address_with_transport(CALLER, TLS, 7, b"a,b,c")
-    assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
+    assert to_public_request(make_proxy_request(world(tmp_path).worker, request(), source, 0)).certificate_names == (
+        "a",
+        "b",
+        "c",
+    )
 
 
 TWO_GATEWAYS = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}}
@@ -193,14 +198,14 @@ TWO_GATEWAYS = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n
     ("option", "status", "expected"),
     [
         ("", 503, ["192.0.2.51:5060 INVITE"]),
-        ("at_most=1", 503, []),
-        ("try_next=[404]", 404, ["192.0.2.51:5060 INVITE"]),
+        ("max_attempts=1", 503, []),
+        ("failover_on=[404]", 404, ["192.0.2.51:5060 INVITE"]),
         ("timeout=0.3", 180, ["192.0.2.50:5060 CANCEL"]),
-        ("silence=0.3", 0, ["192.0.2.51:5060 INVITE"]),
+        ("response_timeout=0.3", 0, ["192.0.2.51:5060 INVITE"]),
     ],
 )
 def test_relay_to_options_control_failover(tmp_path, option, status, expected):
-    kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO_GATEWAYS)
+    kit = with_policy(tmp_path, f"await request.relay_to('c', {option})", gateways=TWO_GATEWAYS)
     invite = kit.request("INVITE", "sip:1@example.com")[-1]
     sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
     assert [str(datagram)[:22] for datagram in sent if datagram.line[:6] in ("INVITE", "CANCEL")][:1] == expected
@@ -213,7 +218,7 @@ def test_routes_use_number_changed_by_policy(tmp_path):
 
 
 def test_from_with_local_host_but_other_port_is_not_local(tmp_path):
-    body = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
+    body = "request.reply(200, f'{request.is_same_domain} {request.is_from_us}')"
     kit = with_policy(tmp_path, body, listeners=("192.0.2.100:5070",))
     sent = kit.request("OPTIONS", "sip:bob@192.0.2.100:5070", caller="sip:alice@192.0.2.100")
     assert sent[-1].line == "200 False False"

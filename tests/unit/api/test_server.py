@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -9,21 +10,28 @@ import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
 from proxy.api.periodic_tasks import PeriodicJobs
-from proxy.api.server import PolicyBackgroundTask, Server, every
+from proxy.api.public.server import create_public_server_api
+from proxy.api.server import PolicyBackgroundTask
 from proxy.core.async_operations import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
+from sipherd import Server
 from sipherd.testing.fake_worker import address
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls import policies
+from tests.support.calls.bench import server_of
+from tests.support.calls.world import use_policy
+from tests.support.decorated_policies import invite_handler, write_policy
+from tests.support.policy_text import EVERY_REQUEST
+from workers.policy.policy_script import load_policy
 
 
 @pytest.fixture
 def kit(tmp_path: Path) -> PolicyKit:
     script = tmp_path / "routing.py"
-    script.write_text("async def on_request(request):\n    request.reply(404)\n")
+    script.write_text(f"{EVERY_REQUEST}    request.reply(404)\n")
     return PolicyKit(script, profiles=["trunk"])
 
 
@@ -31,8 +39,8 @@ def run(kit: PolicyKit, work: Callable[[Server], Awaitable[object]]) -> list[obj
     """Start `work` and return a list that receives its result when it finishes."""
     results: list[object] = []
 
-    async def run_and_store(server: Server) -> None:
-        results.append(await work(server))
+    async def run_and_store(task: PolicyBackgroundTask) -> None:
+        results.append(await work(create_public_server_api(task)))
 
     PolicyBackgroundTask(kit.world.worker).start(run_and_store)
     return results
@@ -50,7 +58,7 @@ def test_task_can_sleep_and_run_sql_and_http_queries(kit):
     results = run(kit, work)
     assert results == []
     kit.advance(2)
-    assert results == [([{"host": b"192.0.2.9"}], ["192.0.2.8"])]
+    assert results == [([{"host": "192.0.2.9"}], ["192.0.2.8"])]
 
 
 def test_http_get_fails_when_lookups_are_disabled(kit):
@@ -67,18 +75,18 @@ def test_server_exposes_lookup_profiles_and_pipes(kit):
 
     async def work(server: Server) -> object:
         phones = [phone.uri for phone in server.lookup("sip:bob@example.com")]
-        passed = [server.pipe("mails", 1, "SBT") for _ in range(2)]
+        passed = [server.rate_limit("mails", 1, "SBT") for _ in range(2)]
         server.count("mails", 0)
         return phones, server.lookup("sip:carol@example.com"), passed, server.profile_size("trunk")
 
-    assert run(kit, work) == [([b"sip:bob@192.0.2.2:5060"], [], [True, False], 0)]
+    assert run(kit, work) == [(["sip:bob@192.0.2.2:5060"], [], [True, False], 0)]
 
 
 def test_server_lookup_includes_phones_that_do_not_allow_invite(kit):
     bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
-    kit.world.core.policy = policies.with_registrar(policies.no_response)
+    use_policy(kit.world, policies.with_registrar(policies.no_response))
     kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
-    assert len(PolicyBackgroundTask(kit.world.worker).lookup("sip:bob@example.com")) == 1
+    assert len(server_of(kit.world).lookup("sip:bob@example.com")) == 1
 
 
 def test_server_log_lines_have_no_call_id(kit):
@@ -110,18 +118,20 @@ def test_awaiting_unstarted_pending_is_an_error(kit):
     assert "an object that sipherd cannot complete" in kit.log[-1]
 
 
-def test_task_for_another_node_does_not_block_other_tasks(kit):
-    @every(30 * 86_400, tag="vip")
-    async def remote_task(server: Server) -> None:
-        server.count("theirs")
+def test_task_for_another_node_does_not_block_other_tasks(kit, tmp_path):
+    jobs = """
+        @sipherd.every(1, tag="vip")
+        async def remote_task(server):
+            server.count("theirs")
 
-    @every(2.5)
-    async def local_task(server: Server) -> None:
-        server.count("ours", 2)
-
+        @sipherd.every(2.5)
+        async def local_task(server):
+            server.count("ours", 2)
+        """
+    script = load_policy(write_policy(tmp_path, textwrap.dedent(jobs) + invite_handler("request.drop()")))
     runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(kit.world.worker, runs, lambda row: True, lambda tag: False)
-    works.set_jobs([every(1, "vip")(remote_task), local_task])
+    works.set_jobs(script.periodic_tasks)
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):
         works.run_due_jobs()
         assert kit.world.worker.features[PolicyServices].custom_counters == {"ours": counted}

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation, rounded_timeout_s
 from proxy.core.relay_future import RelayFuture
@@ -46,6 +46,7 @@ from proxy.storage.queries import FieldValues, QueryStatus
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import fill_pending_slots, raising_policy
 from tests.support.calls.world import World, address
+from tests.support.policy_text import EVERY_REQUEST
 from workers.runtime.storage_client import StorageResult
 
 PHONE = address("192.0.2.1:5060")
@@ -67,17 +68,18 @@ class AwaitingPolicy:
         self.operations: list[AsyncOperation] = []
         self.results: list[object] = []
 
-    async def __call__(self, request: Request) -> None:
+    async def __call__(self, request: sipherd.Request) -> None:
         pending = AsyncOperation()
         self.operations.append(pending)
-        request.worker.pending_policy_operations.try_add_with_timeout(pending, 2.0, request.worker.now)
+        self.world.worker.pending_policy_operations.try_add_with_timeout(pending, 2.0, self.world.now)
         self.results.append(await pending)
         request.reply(486 if self.results[-1] else 503)
 
 
 def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
     policy = AwaitingPolicy()
-    return World(tmp_path, policy=policy, transaction_capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS), policy
+    policy.world = World(tmp_path, policy=policy, transaction_capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS)
+    return policy.world, policy
 
 
 def test_result_resumes_the_policy(tmp_path):
@@ -108,13 +110,14 @@ def test_timeout_resumes_policy_with_timed_out_result(tmp_path):
 
 
 def test_result_may_arrive_before_await(tmp_path):
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         pending = AsyncOperation()
-        request.worker.pending_policy_operations.try_add_with_timeout(pending, 1.0, request.worker.now)
+        world.worker.pending_policy_operations.try_add_with_timeout(pending, 1.0, world.now)
         pending.finish(486)
         request.reply(await pending)
 
-    (response,) = World(tmp_path, policy=policy).deliver(invite(1), PHONE)
+    world = World(tmp_path, policy=policy)
+    (response,) = world.deliver(invite(1), PHONE)
     assert response.message.status == 486
 
 
@@ -130,10 +133,10 @@ def test_operations_over_limit_time_out_immediately(tmp_path):
 
 
 def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
-    async def nobody(request: Request) -> None:
+    async def nobody(request: sipherd.Request) -> None:
         await AsyncOperation()
 
-    async def another(request: Request) -> None:
+    async def another(request: sipherd.Request) -> None:
         await RelayFuture()
 
     for directory, policy in (("a", nobody), ("b", another)):
@@ -148,9 +151,9 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
     """The first policy would never be resumed."""
     shared = AsyncOperation()
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if not shared.is_operation_running:
-            request.worker.pending_policy_operations.try_add_with_timeout(shared, 2.0, request.worker.now)
+            world.worker.pending_policy_operations.try_add_with_timeout(shared, 2.0, world.now)
         await shared
         request.reply(486)
 
@@ -206,7 +209,7 @@ class HttpGetScenario:
         self.queries.append(HttpLookupRequest.decode(data))
         return self.has_space
 
-    async def policy(self, request: Request) -> None:
+    async def policy(self, request: sipherd.Request) -> None:
         self.results.append(await request.http_get(URL, timeout=0.5))
         request.reply(486)
 
@@ -230,7 +233,7 @@ def test_http_get_returns_matching_result_once(tmp_path):
 
 
 class HttpPostScenario(HttpGetScenario):
-    async def policy(self, request: Request) -> None:
+    async def policy(self, request: sipherd.Request) -> None:
         await request.http_post(URL, "a,b", timeout=0.25, content_type="text/csv")
 
 
@@ -328,7 +331,10 @@ TABLE = """
     INSERT INTO routes VALUES ('49', '192.0.2.50', 3), ('4930', '192.0.2.51', 5), ('1', NULL, 0);
 """
 SCRIPT = """
-    async def on_request(request):
+    import sipherd
+
+    @sipherd.on_every_request
+    async def route(request):
         answer = await request.sql_query(
             "SELECT gateway, cost FROM routes WHERE :number LIKE prefix || :any"
             " ORDER BY length(prefix) DESC",
@@ -354,8 +360,8 @@ def kit(tmp_path: Path) -> Callable[[str], PolicyKit]:
 def test_sql_query_returns_rows(kit):
     harness = kit(SCRIPT)
     for number, line in (
-        ("4930123", "200 ok 2 b'192.0.2.51' b'5'"),
-        ("123", "200 ok 1 None b'0'"),
+        ("4930123", "200 ok 2 192.0.2.51 5"),
+        ("123", "200 ok 1 None 0"),
         ("7", "200 ok 0 None None"),
         ("%27%20OR%201", "200 ok 0 None None"),
     ):
@@ -371,7 +377,10 @@ def test_sql_query_returns_rows(kit):
 def test_policy_timeout_is_passed_to_database(kit):
     harness = kit(
         """
-        async def on_request(request):
+        import sipherd
+
+        @sipherd.on_every_request
+        async def route(request):
             await request.sql_query("SELECT 1", timeout=2.5)
             done = await request.sql_execute("DELETE FROM routes", timeout=1.5)
             request.reply(299, f"{done.count} {done.failure}")
@@ -403,7 +412,7 @@ def test_policy_timeout_is_passed_to_database(kit):
     ],
 )
 def test_invalid_sql_call_is_a_policy_error(kit, call):
-    harness = kit(f"async def on_request(request):\n    await {call}\n")
+    harness = kit(f"{EVERY_REQUEST}    await {call}\n")
     (sent,) = harness.request("OPTIONS", "sip:1@example.com")
     assert sent.line.startswith("500 ")
     assert harness.count("sipherd:policy_errors") == 1
@@ -543,7 +552,10 @@ def test_storage_result_is_converted_to_sql_result():
 def test_too_many_rows_fail_the_query(kit):
     harness = kit(
         """
-        async def on_request(request):
+        import sipherd
+
+        @sipherd.on_every_request
+        async def route(request):
             answer = await request.sql_query("SELECT prefix FROM routes")
             request.reply(200, f"{len(answer.rows)} {answer.failure}")
         """

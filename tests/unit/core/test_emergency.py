@@ -106,11 +106,12 @@ def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
 
 
 POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
-    if request.join_profile("trunk", "a", limit=1) and request.pipe("calls", 1):
-        request.relay([target_for(b"sip:192.0.2.8")])
+@sipherd.on_every_request
+async def route(request):
+    if request.join_profile("trunk", "a", limit=1) and request.rate_limit("calls", 1):
+        request.relay("sip:192.0.2.8")
     else:
         request.reply(503)
 """

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from proxy.api.server import PolicyBackgroundTask
 from proxy.core.branch import (
     address_after_nat_rebinding,
     best_response_index,
@@ -27,7 +26,7 @@ from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit
-from tests.support.calls.bench import register_target, request, with_policy, world
+from tests.support.calls.bench import malformed_target, register_target, request, server_of, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.features.gateway_calls import callee_sends
 from tests.support.sizes import sized
@@ -261,8 +260,9 @@ def test_challenges_are_merged_only_into_401_or_407():
 # -- Forking controlled by a policy ---------------------------------------------------------------
 
 ON_REPLY_POLICY = """
+@sipherd.on_reply
 def on_reply(request, reply):
-    reply.add_header("X-Seen", str(reply.status))
+    reply.headers.add("X-Seen", str(reply.status))
 """
 
 
@@ -278,8 +278,8 @@ def kit_of(directory: Path, policy: str, more: str = "") -> PolicyKit:
     [
         ("request.relay(request.lookup())", "", None),
         ("request.relay(request.lookup())", ON_REPLY_POLICY, "407"),
-        ("request.hide(True); request.relay(request.lookup())", "", None),
-        ("request.hide(); request.relay(request.lookup())", ON_REPLY_POLICY, "407"),
+        ("request.hide_topology(call_id=True); request.relay(request.lookup())", "", None),
+        ("request.hide_topology(); request.relay(request.lookup())", ON_REPLY_POLICY, "407"),
     ],
 )
 def test_challenges_of_two_branches_are_merged_for_caller(tmp_path, policy, more, seen):
@@ -326,7 +326,7 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 
 
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
-    kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
+    kit = kit_of(tmp_path, "request.hide_topology(call_id=True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
     calls = CallIdsOfDrainingWorker.create()
     TransactionCensus(kit.world.layer, calls)
@@ -385,12 +385,13 @@ def test_cancelling_caller_gets_487_rather_than_earlier_486(tmp_path, has_respon
 
 
 def test_malformed_target_does_not_affect_other_branches(tmp_path):
-    kit = kit_of(tmp_path, "request.relay([target_for('sip:a@b@c'), *request.lookup()])")
+    kit = kit_of(tmp_path, "request.relay([MALFORMED, *request.lookup()])")
+    kit.world.script.namespace["MALFORMED"] = malformed_target(b"sip:a@b@c")
     assert len(called_hosts(kit.request("INVITE", "sip:bob@example.com"))) == 2
 
 
 def test_maximum_number_of_targets_is_accepted(tmp_path):
-    targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({MAX_BRANCHES})]"
+    targets = f"[f'sip:{{n}}@192.0.2.2' for n in range({MAX_BRANCHES})]"
     kit = with_policy(tmp_path, f"request.relay({targets})")
     assert (len(called_hosts(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (MAX_BRANCHES, [])
 
@@ -430,7 +431,7 @@ def test_cancel_says_completed_elsewhere_only_if_policy_answered(tmp_path, statu
 
 
 def test_ring_on_applies_per_relay_call(tmp_path):
-    first = "await request.relay(request.lookup()[:1], ring_on=True)"
+    first = "await request.relay(request.lookup()[:1], continue_on_6xx=True)"
     kit = kit_of(tmp_path, f"{first}; request.relay(request.lookup()[1:])")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
     declining, rings = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)[1:]
@@ -531,7 +532,7 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
 
 
 def test_dns_failover_uses_configured_timeout(tmp_path):
-    kit = with_policy(tmp_path, "request.relay([target_for('sip:1@gw.example.net')])")
+    kit = with_policy(tmp_path, "request.relay('sip:1@gw.example.net')")
     first, second = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     kit.world.names, kit.world.worker.dns_failover_timeout_s = ({b"gw.example.net": (first, second)}, 1.7)
     kit.request("INVITE", "sip:1@example.com")
@@ -576,7 +577,7 @@ def test_message_is_not_sent_to_name_resolved_after_6xx(tmp_path):
 
 
 def test_branch_ringing_after_its_timeout_gets_cancel_with_reason(tmp_path):
-    kit = kit_of(tmp_path, "request.relay(request.lookup(), silence=2)")
+    kit = kit_of(tmp_path, "request.relay(request.lookup(), response_timeout=2)")
     _, declining, late = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(declining, 603)
     assert kit.advance(2.1)[-1].line == "603 Answer"
@@ -586,7 +587,7 @@ def test_branch_ringing_after_its_timeout_gets_cancel_with_reason(tmp_path):
 
 @pytest.mark.parametrize("timeout", [5, None])
 def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout):
-    second_relay = f"request.relay([target_for('sip:box@192.0.2.9')], timeout={timeout})"
+    second_relay = f"request.relay('sip:box@192.0.2.9', timeout={timeout})"
     kit = kit_of(tmp_path, f"await request.relay(request.lookup()); {second_relay}")
     _, declining, rings = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(declining, 603)
@@ -617,7 +618,7 @@ def test_reason_for_unusable_target_is_logged(tmp_path):
 
 
 def test_local_in_dialog_response_does_not_leak_hidden_call_id(tmp_path):
-    kit = with_policy(tmp_path, "request.hide(True)\nrequest.relay(timeout=1)")
+    kit = with_policy(tmp_path, "request.hide_topology(call_id=True)\nrequest.relay(timeout=1)")
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
     callee_sends(kit, invite, "INVITE", 1)
@@ -671,7 +672,7 @@ def test_policy_that_relays_endlessly_is_stopped(tmp_path):
 
 
 def test_response_is_forwarded_if_on_reply_raises_system_exit(tmp_path):
-    kit = kit_of(tmp_path, "request.relay()", "def on_reply(request, reply): raise SystemExit")
+    kit = kit_of(tmp_path, "request.relay()", "@sipherd.on_reply\ndef on_reply(request, reply): raise SystemExit")
     assert kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 180)[-1].line == "180 Answer"
 
 
@@ -687,7 +688,7 @@ def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
     policy = "request.join_profile('caller', 'alice'); raise KeyError"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     assert kit.request("INVITE", "sip:bob@example.com")[-1].message.status == 500
-    assert PolicyBackgroundTask(kit.world.worker).profile_size("caller") == 0
+    assert server_of(kit.world).profile_size("caller") == 0
 
 
 @pytest.mark.parametrize(
@@ -699,18 +700,18 @@ def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
         ("await outcome; request.reply(404)", 486, 404),
         ("await outcome; request.drop()", 486, 500),
         ("await outcome; raise KeyError", 486, 500),
-        ("await outcome; request.lookup('sip:a@b@c')", 486, 400),
+        ("await outcome; raise BadMessage('Bad URI')", 486, 400),
         ("await request.sleep(9)", 486, 487),
     ],
 )
 def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, statement, status, code):
     """The INVITE was forwarded without Record-Route, so the proxy will see no BYE."""
     policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {statement}"
-    kit = with_policy(tmp_path, policy, profiles=["caller"])
+    kit = with_policy(tmp_path, policy, "from proxy.errors import BadMessage", profiles=["caller"])
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
-    assert PolicyBackgroundTask(kit.world.worker).profile_size("caller") == 1
+    assert server_of(kit.world).profile_size("caller") == 1
     kit.answer(invite, status), kit.hang_up()
-    assert PolicyBackgroundTask(kit.world.worker).profile_size("caller") == 0
+    assert server_of(kit.world).profile_size("caller") == 0
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
     assert kit.world.worker.dialog_tracker.get_dialog(key).record().end_code == code
 
@@ -780,8 +781,10 @@ def test_local_responses_of_fork_include_received_and_rport(tmp_path, method, st
 
 def test_on_reply_can_change_response_headers(tmp_path):
     handler = """
+    @sipherd.on_reply
     def on_reply(request, reply):
-        reply.replace_header("Server", f"{reply.method} {reply.remove_header('X-Inner')}")
+        reply.headers["Server"] = f"{reply.method} {len(reply.headers.get_all('X-Inner'))}"
+        del reply.headers["X-Inner"]
     """
     kit = with_policy(tmp_path, "request.relay()", handler)
     (sent,) = kit.request("MESSAGE", "sip:bob@192.0.2.2")
@@ -790,7 +793,7 @@ def test_on_reply_can_change_response_headers(tmp_path):
 
 
 def test_failure_stays_topology_hidden_if_other_branch_corrupts_via(tmp_path):
-    kit = kit_of(tmp_path, "request.hide(); request.relay(request.lookup())")
+    kit = kit_of(tmp_path, "request.hide_topology(); request.relay(request.lookup())")
     _, busy, corrupting = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(busy, 486, headers={"Record-Route": "<sip:inner;lr>"})
     corrupting.data = corrupting.data.replace(b";th=", b";lost=", 1)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.core.policy_errors import (
     MAX_TRACEBACK_CHARACTERS,
     PolicyErrorCounter,
@@ -22,11 +22,11 @@ from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
-from proxy.registrar.lookup import target_for
 from proxy.shm.shared_cluster_state import SharedClusterState
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import raising_policy, with_policy
 from tests.support.calls.world import World, address
+from tests.support.policy_text import EVERY_REQUEST
 from workers.settings.storage import DialogSettings
 
 PHONE = address("192.0.2.1:5060")
@@ -37,7 +37,7 @@ INVITE = (
 )
 
 
-POLICY_BUGS: dict[str, Callable[[Request], object]] = {
+POLICY_BUGS: dict[str, Callable[[sipherd.Request], object]] = {
     "sys.exit": lambda request: sys.exit(3),
     "KeyboardInterrupt": raising_policy(KeyboardInterrupt()),
     "CancelledError": raising_policy(asyncio.CancelledError()),
@@ -46,23 +46,23 @@ POLICY_BUGS: dict[str, Callable[[Request], object]] = {
     "status 99": lambda request: request.reply(99),
     "status 700": lambda request: request.reply(700),
     "line end in a reason": lambda request: request.reply(480, "No\r\nX: y"),
-    "half a header line": lambda request: request.reply(480, headers=b"X: y"),
-    "a NUL in a header line": lambda request: request.reply(480, headers=b"X: y\0\r\n"),
+    "text for headers": lambda request: request.reply(480, headers="X: y\r\n"),
+    "a NUL in a header line": lambda request: request.reply(480, headers={"X": "y\0"}),
     "text that is none": lambda request: request.reply(480, "\ud800"),
-    "line end in a name": lambda request: request.add_header(b"X\r\nY", b"z"),
-    "no name": lambda request: request.add_header(b"", b"a"),
-    "more than a name": lambda request: request.add_header(b"X:", b"a"),
+    "line end in a name": lambda request: request.headers.add("X\r\nY", "z"),
+    "no name": lambda request: request.headers.add("", "a"),
+    "more than a name": lambda request: request.headers.add("X:", "a"),
     "no target": lambda request: request.relay([None]),  # type: ignore[list-item]
-    "text for a target": lambda request: request.relay(["sip:bob@192.0.2.2"]),  # type: ignore[list-item]
+    "no URI for a target": lambda request: request.relay(["bob@192.0.2.2"]),
     "one target of two": lambda request: request.relay(
-        [target_for(b"sip:bob@192.0.2.2"), None]  # type: ignore[list-item]
+        ["sip:bob@192.0.2.2", None]  # type: ignore[list-item]
     ),
 }
 
 
 @pytest.mark.parametrize("name", POLICY_BUGS)
 def test_policy_error_yields_500(tmp_path: Path, name: str) -> None:
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         POLICY_BUGS[name](request)
         request.reply(200)
 
@@ -79,7 +79,7 @@ UNAWAITED = {
     "is_allowed": "if is_allowed(request):\n        request.save()",
     "alias_lookup": "if request.alias_lookup():\n        request.save()",
     "relay_to": "if request.relay_to('carriers'):\n        request.save()",
-    "follow": "request.follow(None)\n    request.save()",
+    "follow_redirect": "request.follow_redirect(request.relay([]))\n    request.save()",
     "sleep, before an answer": "request.sleep(1)\n    request.reply(200)",
     "sleep": "request.sleep(1)\n    request.save()",
     "http_get": "if request.http_get('http://x/'):\n        request.save()",
@@ -88,10 +88,7 @@ UNAWAITED = {
     "sql_query": "if request.sql_query('SELECT 1').ok:\n        request.save()",
     "sql_query, lost": "request.sql_query('SELECT 1')\n    request.save()",
     "authorize, before an answer": "user = request.authorize()\n    request.reply(200)",
-    "authorize, before a relay": (
-        "from proxy.registrar.lookup import target_for\n    user = request.authorize()\n"
-        "    request.relay([target_for('sip:192.0.2.9')])"
-    ),
+    "authorize, before a relay": ("user = request.authorize()\n    request.relay('sip:192.0.2.9')"),
 }
 
 
@@ -110,7 +107,7 @@ def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
 
 def authenticating_kit(directory: Path, body: str) -> PolicyKit:
     script = directory / "routing.py"
-    script.write_text(f"async def is_allowed(request):\n    return False\nasync def on_request(request):\n    {body}\n")
+    script.write_text(f"async def is_allowed(request):\n    return False\n{EVERY_REQUEST}    {body}\n")
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     return PolicyKit(script, users={"alice": "secret"}, gateways=gateways)
 
@@ -132,41 +129,40 @@ def test_lookup_may_be_started_before_it_is_awaited(tmp_path: Path, password: st
 
 
 INVALID_CALLS = {
-    "request.hide(call_id='a b')": "b'a b' is not a valid Call-ID prefix",
+    "request.hide_topology(call_id='a b')": "b'a b' is not a valid Call-ID prefix",
     "await request.http_get('ftp://192.0.2.80/')": "is not an http or https URL",
     "request.add_path()": "Path can be added only to a REGISTER",
     "request.count('calls', -1)": "a counter can only increase",
     "await request.relay_to(request.routes('030'), resource='x')": "resource cannot be used",
     "await request.transfer()": "transfer() needs an in-dialog REFER",
-    "await request.transfer(on_leave='stay')": "on_leave must be go on or cancel",
     "await request.transfer(notify='all')": "notify must be progress or result or never",
     "await request.transfer(music='moh')": "music must be a SIP URI or 'hold', not b'moh'",
-    "request.park('700', seconds=0)": "the parking time must be 1 to 86400 seconds",
-    "request.park('700', seconds=86_401)": "the parking time must be 1 to 86400 seconds",
-    "request.park('700', back_to='bob')": "b'bob' is not a SIP URI",
+    "request.park('700', timeout=0)": "the parking time must be 1 to 86400 seconds",
+    "request.park('700', timeout=86_401)": "the parking time must be 1 to 86400 seconds",
+    "request.park('700', recall_to='bob')": "b'bob' is not a SIP URI",
     "request.park('700', music='moh')": "b'moh' is not a SIP URI",
-    "request.on_hang_up('tel:1')": "b'tel:1' is not a SIP URI",
+    "request.redirect_on_hang_up('tel:1')": "b'tel:1' is not a SIP URI",
     "request.relay(); request.anchor_media()": ("anchor_media() must be called before the first relay()"),
     "request.anchor_media(networks=('in',))": "networks must be two interface names",
     "request.anchor_media(codecs='PCMA')": "codecs must be a sequence of names",
     "request.anchor_media(caller='jabber')": "a media profile must be one of",
     "request.log('called', level='loud')": ("level must be one of debug, info, warning, error, not loud"),
     "await request.send_request('INVITE', 'sip:bob@192.0.2.2')": "a policy cannot originate INVITE",
-    "target_for('sip:192.0.2.8', next_hop='192.0.2.9:5060')": "next_hop must be a SIP URI",
+    "sipherd.Target('sip:192.0.2.8', next_hop='pbx.example:5060')": "a next hop must start with",
     "request.challenge()": "challenge() needs [auth] enabled = true",
     "await request.authorize()": "authorize() needs [auth] enabled = true",
 }
 DISABLED_FEATURE_CALLS = {
     "await request.sql_query('SELECT 1')": "this node has no databases",
     "await request.sql_execute('DELETE FROM calls')": "this node has no databases",
-    "request.pipe('calls', 1)": "this node has no pipes",
+    "request.rate_limit('calls', 1)": "this node has no pipes",
     "request.ban('192.0.2.9', 60)": "ban() needs [flood] enabled = true",
     "request.count('calls')": "this node has no custom counters",
     "request.profile_size('caller')": "[dialog] is not enabled",
     "await request.transfer()": "transfer() needs [dialog] enabled = true",
-    "request.park('700')": "park(), fetch() and on_hang_up() need [dialog] enabled = true",
-    "await request.fetch('700', strangers=True)": "need [dialog] enabled = true",
-    "request.on_hang_up('sip:1@x')": "need [dialog] enabled = true",
+    "request.park('700')": "park(), unpark() and redirect_on_hang_up() need [dialog] enabled = true",
+    "await request.unpark('700', other_domains=True)": "need [dialog] enabled = true",
+    "request.redirect_on_hang_up('sip:1@x')": "need [dialog] enabled = true",
     "await request.relay_to('carriers')": "this node has no gateways",
     "request.routes('030')": "no [gateways] set has table",
 }
@@ -185,7 +181,7 @@ def test_invalid_api_call_is_explained_in_log(tmp_path: Path, call: str) -> None
 
 
 def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         request.create_dialog(tag="vip")
 
     dialogs = DialogSettings(enabled=True)

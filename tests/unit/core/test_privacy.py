@@ -43,7 +43,7 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(trusted: str, status: i
     assert response.header("P-Asserted-Identity") == "<tel:+4930>", "no privacy was requested"
 
 
-@pytest.mark.parametrize("handler", ["", "def on_reply(request, reply):\n    pass\n"])
+@pytest.mark.parametrize("handler", ["", "@sipherd.on_reply\ndef on_reply(request, reply):\n    pass\n"])
 def test_merged_challenge_does_not_leak_withheld_identity(tmp_path: Path, handler: str) -> None:
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
     for host in (2, 3):
@@ -57,7 +57,7 @@ def test_merged_challenge_does_not_leak_withheld_identity(tmp_path: Path, handle
 @pytest.mark.parametrize(("work", "seen"), [("", "1"), ("; 1 / 0", None)])
 def test_on_reply_does_not_leak_withheld_identity(tmp_path: Path, work: str, seen: str | None) -> None:
     """This also holds if the handler raises an exception."""
-    handler = f"def on_reply(request, reply):\n    reply.add_header('X-Seen', '1'){work}\n"
+    handler = f"@sipherd.on_reply\ndef on_reply(request, reply):\n    reply.headers.add('X-Seen', '1'){work}\n"
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
@@ -134,12 +134,12 @@ def test_which_privacy_values_withhold_identity(privacy: str, is_disclosed: bool
 def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, line: str) -> None:
     policy = f"""
     (phone,) = request.lookup()
-    request.add_header("X-New", "1")
-    request.replace_header("Subject", "2")
-    request.add_header({line})
-    request.add_header("X-Own", "3", phone)
-    request.add_header("P-Asserted-Identity", "<tel:1>", phone)
-    request.relay([phone, target_for("sip:bob@192.0.2.50")])
+    request.headers.add("X-New", "1")
+    request.headers["Subject"] = "2"
+    request.headers.add({line})
+    phone.add_header("X-Own", "3")
+    phone.add_header("P-Asserted-Identity", "<tel:1>")
+    request.relay([phone, sipherd.Target("sip:bob@192.0.2.50")])
     """
     kit = with_policy(tmp_path, policy)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -170,7 +170,7 @@ def test_anonymous_caller_realm_comes_from_first_parsable_credentials() -> None:
 
 
 def test_policy_may_remove_privacy_from_in_dialog_request(tmp_path: Path) -> None:
-    kit = with_policy(tmp_path, "request.remove_header('Privacy'); request.relay()")
+    kit = with_policy(tmp_path, "del request.headers['Privacy']; request.relay()")
     lines = "Privacy: id|P-Asserted-Identity: <tel:+4930>"
     (sent,) = kit.receive(request("INFO", headers=lines, to_tag="b").data)
     assert sent.header("P-Asserted-Identity") == "<tel:+4930>"

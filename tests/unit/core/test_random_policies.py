@@ -23,28 +23,28 @@ from tests.support.features.push_phones import Phones
 SEEDS = range(150)  # widen it for a longer search
 TARGETS = (
     *("request.lookup()", "request.lookup()", "request.lookup('sip:carol@example.com')", "[]"),
-    *("None", "[target_for(b'sip:x@two.example')]", "[target_for(b'sip:x@none.example')]"),
+    *("None", "[sipherd.Target('sip:x@two.example')]", "[sipherd.Target('sip:x@none.example')]"),
 )
-LIMITS = ("", "", "timeout=0.3", "timeout=5", "timeout=40", "silence=1", "timeout=3, silence=2")
+LIMITS = ("", "", "timeout=0.3", "timeout=5", "timeout=40", "response_timeout=1", "timeout=3, response_timeout=2")
 STEPS = (
     *("outcome = await request.relay({targets}, {limit})",) * 6,
     *("request.relay({targets}, {limit})", "outcome = request.relay({targets}, {limit})") * 2,
     *("outcome = await request.relay_to('trunk', {limit})", "await request.sleep({seconds})") * 3,
-    *("if outcome: outcome = await request.follow(outcome)",) * 3,
-    "outcome = await request.follow(await request.relay(request.lookup(), {limit}))",
-    "outcome = await request.relay({targets}, ring_on=True, {limit})",
-    "if outcome and not outcome.status: await outcome",
+    *("if outcome is not None: outcome = await request.follow_redirect(outcome)",) * 3,
+    "outcome = await request.follow_redirect(await request.relay(request.lookup(), {limit}))",
+    "outcome = await request.relay({targets}, continue_on_6xx=True, {limit})",
+    "if outcome is not None and not outcome.status: await outcome",
     "if request.transferred_by: return request.reply({status})",
     *("request.reply({status})", "request.drop()", "request.change_uri(user='carol')"),
-    *("request.hide()", "request.hide(call_id=True)", "request.stand_between()"),
-    *("request.record_route()", "request.change_from(user='x')", "request.add_header('X', 'y')"),
+    *("request.hide_topology()", "request.hide_topology(call_id=True)", "request.b2bua()"),
+    *("request.record_route()", "request.change_from(user='x')", "request.headers.add('X', 'y')"),
     "if request.method == 'INVITE': request.create_dialog()",
-    "if request.method == 'INVITE': request.join_profile('calls', 'x', 1)",
+    "if request.method == 'INVITE': request.join_profile('calls', 'x', limit=1)",
     "await request.http_get('http://192.0.2.80/')",
     "await request.send_request('MESSAGE', 'sip:carol@example.com', timeout={seconds})",
     "request.send_request('OPTIONS', 'sip:two.example')",
 )
-ON_REPLY = "def on_reply(request, reply):\n    if reply.status == 183: reply.drop()\n"
+ON_REPLY = "@sipherd.on_reply\ndef on_reply(request, reply):\n    if reply.status == 183: reply.drop()\n"
 NAMES = {"two.example": ["192.0.2.11:5060", "192.0.2.12:5060"]}
 MEMBERS = {
     "north": {"uri": "sip:two.example"},

@@ -7,17 +7,16 @@ from typing import Any
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import SHM_COLUMN_BY_COUNTER_NAME
-from proxy.registrar.lookup import target_for
 from proxy.shm.history import EventKind, HistoryEvent
 from sipherd.testing.policy_kit import PolicyKit
-from tests.support.calls.bench import fill_pending_slots, with_policy
+from tests.support.calls.bench import fill_pending_slots, malformed_target, with_policy
 from tests.support.calls.world import World, address
 from tests.support.decorated_policies import invite_handler, write_policy
 from workers.settings.storage import DialogSettings
@@ -138,7 +137,7 @@ def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
     ("check", "cause"),
     [
         ('request.join_profile("caller", "alice", limit=0)', "limit caller"),
-        ('request.pipe("dear", limit=0)', "pipe dear"),
+        ('request.rate_limit("dear", limit=0)', "pipe dear"),
         ("False", "policy"),
         ("request.lookup()", "policy"),  # an empty lookup does not explain a 486
     ],
@@ -199,7 +198,7 @@ def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
         """
         request.create_dialog()
         await request.relay(request.lookup())
-        heard = await request.relay([target_for("sip:bob@192.0.2.20")])
+        heard = await request.relay("sip:bob@192.0.2.20")
         request.reply(480, f"{heard.status} {heard.response.status}")
         """,
     )
@@ -285,15 +284,16 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     ("policy", "expected"),
     [
         ("request.reply(302)", (b"policy", b"", 302)),
-        ("request.pipe('none', 0); request.reply(407)", (b"pipe none", b"", 407)),
-        ("request.relay([target_for('sip:49@gone.example.net')])", (b"no answer", b"49", 500)),
-        ("request.pipe('p' * 199, 0); request.reply(403)", (b"pipe " + b"p" * 195, b"", 403)),
-        ("request.relay([target_for('sip:49@b@c')])", (b"no answer", b"", 500)),
+        ("request.rate_limit('none', 0); request.reply(407)", (b"pipe none", b"", 407)),
+        ("request.relay('sip:49@gone.example.net')", (b"no answer", b"49", 500)),
+        ("request.rate_limit('p' * 199, 0); request.reply(403)", (b"pipe " + b"p" * 195, b"", 403)),
+        ("request.relay(MALFORMED)", (b"no answer", b"", 500)),
         ("request.relay(); request.reply(403)", (b"no answer", b"bob", 403)),
     ],
 )
 def test_history_has_rejection_cause_number_and_status(tmp_path, policy, expected):
     kit = with_policy(tmp_path, policy)
+    kit.world.script.namespace["MALFORMED"] = malformed_target(b"sip:49@b@c")
     kit.request("INVITE", "sip:bob@192.0.2.2")
     assert [
         (history_event.rejected_by, history_event.number, history_event.code)
@@ -306,7 +306,7 @@ def test_history_has_rejection_cause_number_and_status(tmp_path, policy, expecte
     [("desk@example.com", b"desk@example.com"), ("x@anonymous.invalid", b"alice@example.com")],
 )
 def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, from_address, account):
-    policy = "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
+    policy = "if await request.authorize('example.com', check_user=False): await request.relay_to('carriers')"
     kit = with_policy(tmp_path, policy, users={"alice": "pw"}, gateways=CARRIERS)
     kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
     sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{from_address}>;tag=a"})
@@ -337,10 +337,10 @@ def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
 
 
 def test_full_dialog_table_is_counted_as_overload(tmp_path):
-    async def policy(request: Request) -> None:
-        is_first = request.uri.user == b"first"
+    async def policy(request: sipherd.Request) -> None:
+        is_first = request.uri.user == "first"
         if request.create_dialog() if is_first else request.join_profile("caller", "alice"):
-            request.relay([target_for(b"sip:192.0.2.2")])
+            request.relay("sip:192.0.2.2")
         else:
             request.reply(503)
 
@@ -355,7 +355,7 @@ def test_full_dialog_table_is_counted_as_overload(tmp_path):
 def test_policy_gets_503_outcome_when_dialog_table_is_full(tmp_path):
     statuses = []
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         request.record_route()
         statuses.append((await request.relay()).status)
 

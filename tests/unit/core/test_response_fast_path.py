@@ -8,14 +8,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Policy, Request
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport
 from proxy.sip.message import Message, parse
-from tests.support.calls.world import World, address
+from tests.support.calls.world import Policy, World, address
 from workers.settings.storage import DialogSettings
 
 pytestmark = pytest.mark.compiled
@@ -89,7 +89,7 @@ CHANGES = [  # edits to an ordinary response
 def policy_for(dialogs: DialogSettings | None) -> Policy | None:
     """Return None (the default policy), or with `dialogs` one that stores SDP for re-INVITE pings."""
 
-    async def on_request(request: Request) -> None:
+    async def route(request: sipherd.Request) -> None:
         if request.method == "INVITE" and not request.in_dialog:
             request.create_dialog("rR")
             request.relay(request.lookup())
@@ -98,7 +98,7 @@ def policy_for(dialogs: DialogSettings | None) -> Policy | None:
         else:
             request.relay()
 
-    return on_request if dialogs else None
+    return route if dialogs else None
 
 
 class PathPair:

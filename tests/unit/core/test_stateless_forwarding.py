@@ -184,7 +184,7 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
 
 
-HIDING_POLICY = "request.hide(True)\nrequest.relay()"
+HIDING_POLICY = "request.hide_topology(call_id=True)\nrequest.relay()"
 
 
 def test_cancel_keeps_hidden_call_id_after_policy_stops_hiding(tmp_path):
@@ -215,7 +215,7 @@ def test_rewritten_contact_reaches_phone_outside_dialog(tmp_path):
     assert str(sent) == f"198.51.100.2:5060 OPTIONS {BOB}"
 
 
-@pytest.mark.parametrize("first", ["record_route()", "hide(True)"])
+@pytest.mark.parametrize("first", ["record_route()", "hide_topology(call_id=True)"])
 @pytest.mark.parametrize(("method", "seconds"), [("INVITE", 33), ("MESSAGE", 5)])
 @pytest.mark.parametrize("status", [300, 503])
 def test_late_failure_from_abandoned_address_is_dropped(tmp_path, first, method, seconds, status):

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
-from proxy.registrar.lookup import target_for
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World, address
 
@@ -20,14 +19,14 @@ LINE = "INVITE sip:bob@192.0.2.2:5060"
 def responses_after(pause: float, directory: Path, final_status: int) -> list[str]:
     """Return the messages sent for an INVITE whose policy sleeps for `pause` seconds."""
 
-    async def on_request(request: Request) -> None:
+    async def route(request: sipherd.Request) -> None:
         await request.sleep(pause)
         if final_status:
             request.reply(final_status)
         else:
-            request.relay([target_for(b"sip:bob@192.0.2.2:5060")])
+            request.relay("sip:bob@192.0.2.2:5060")
 
-    world = World(directory, on_request)
+    world = World(directory, route)
     world.worker.trying_delay_s = 0.2
     sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     return [datagram.line for datagram in sent + world.wait(pause + 0.25)]
@@ -50,10 +49,10 @@ def test_100_is_delayed_three_seconds_while_policy_waits(tmp_path, pause, final_
 
 
 def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
-    async def on_request(request: Request) -> None:
-        request.relay([target_for(b"sip:bob@slow.example")])
+    async def route(request: sipherd.Request) -> None:
+        request.relay("sip:bob@slow.example")
 
-    world = World(tmp_path, on_request)
+    world = World(tmp_path, route)
     world.worker.trying_delay_s = 0.2
     queries = []
     world.worker.next_hop_resolver = lambda *arguments: queries.append(arguments)
@@ -75,10 +74,10 @@ def test_no_100_after_180(tmp_path):
 
 
 def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
-    async def on_request(request: Request) -> None:
-        request.relay([target_for(b"sip:bob@slow.example"), target_for(b"sip:bob@192.0.2.2:5060")])
+    async def route(request: sipherd.Request) -> None:
+        request.relay([sipherd.Target("sip:bob@slow.example"), sipherd.Target("sip:bob@192.0.2.2:5060")])
 
-    world = World(tmp_path, on_request)
+    world = World(tmp_path, route)
     world.worker.trying_delay_s, world.is_dns_delayed = 0.2, True
     sent = world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert [datagram.line for datagram in sent + world.wait(0.25)] == [LINE, "100 Trying"]
@@ -87,13 +86,13 @@ def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
 def test_timer_does_not_keep_a_finished_request_in_memory(tmp_path):
     references = []
 
-    async def on_request(request: Request) -> None:
+    async def route(request: sipherd.Request) -> None:
         request.values["mark"] = mark = set()
         references.append(weakref.ref(mark))
         await request.sleep(0.1)
         request.reply(403)
 
-    world = World(tmp_path, on_request)
+    world = World(tmp_path, route)
     world.worker.trying_delay_s = 0.2
     world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert [datagram.line for datagram in world.wait(0.15)] == ["403 Forbidden"]

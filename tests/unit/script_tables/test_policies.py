@@ -7,14 +7,17 @@ import pytest
 from sipherd.testing.policy_kit import PolicyKit
 
 SCRIPT = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     calls = request.table("calls")
-    if calls.increment(request.message.from_addr.uri) > 2:
+    if calls.increment(str(request.from_uri)) > 2:
         request.ban(request.source.host, 60)
         request.reply(403)
         return
     code = request.uri.user
-    if request.table("codes").setdefault(code, request.message.call_id) != request.message.call_id:
+    if request.table("codes").setdefault(code, request.call_id) != request.call_id:
         request.reply(404)
         return
     request.reply(486)

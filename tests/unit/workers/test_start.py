@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 
 from proxy.errors import SipherdError
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.shm.processes import run
 from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers import start
@@ -36,7 +37,7 @@ from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR
 from workers.system.version import VERSION
 
-REPLYING_POLICY = "async def on_request(request): request.reply(404)\n"
+REPLYING_POLICY = f"{EVERY_REQUEST}    request.reply(404)\n"
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +78,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     files = sorted(before.directory.iterdir())
     (left / "of one that was killed").mkdir(parents=True)
     assert output(REPLYING_POLICY) == f'{{"version":"{VERSION}"}}\n'
-    assert "is never awaited" in output("async def on_request(request): request.authorize()")
+    assert "is never awaited" in output(f"{EVERY_REQUEST}    request.authorize()")
     assert "self_test" in output(REPLYING_POLICY + "def self_test(): 1 / 0")
     assert "this version has no " in output(REPLYING_POLICY, lambda kinds: kinds[1:])
     assert "workers.none" in output(REPLYING_POLICY, lambda kinds: [*kinds, ChildProcessSpec("a", "workers.none")])

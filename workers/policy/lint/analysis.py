@@ -119,6 +119,11 @@ class ScriptAnalysis:
             pending += callees.pop(function, ())
         return set(pending)
 
+    def list_handlers(self, decorator: str) -> list[FunctionNode]:
+        """Return the definitions of the functions that a decorator such as "on_reply" has registered."""
+        decorators = self._decorator_by_file_and_line
+        return [function for location, function in self._functions.items() if decorators.get(location) == decorator]
+
     def _infer_parameter_types(self) -> None:
         """Propagate the types of arguments to parameters until nothing changes."""
         calls_by_function: dict[ast.AST, list[ast.Call]] = {}

@@ -4,7 +4,7 @@ A request is in-dialog as soon as its To header has a tag, which any sender can 
 follows the policy's control flow for such a request from an unauthenticated, unknown source. Where
 a condition cannot be evaluated, both branches are followed.
 
-Only the first policy API needs it, because the server rejects such a request before any decorated handler runs.
+Only an `on_every_request` handler gets such a request. The server rejects it before any other handler runs.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _SIMULATED_REQUEST_ATTRIBUTES: Final[dict[str, object]] = {
     "is_for_us": False,
     "dialog": None,
     "gateway": None,
-    "peer_names": (),
+    "certificate_names": (),
     "source": _UNTRUSTED_SOURCE_SENTINEL,
-    "source_group": -1,
+    "source_group": None,
     "authorize": None,
     "check_source_address": None,
 }
@@ -48,12 +48,9 @@ _ValuesByVariableName = dict[str, object]
 
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
-    if not analysis.are_handlers_found_by_name:
-        return []
     tracer = _RelayPathTracer(analysis)
-    for node in analysis.sources[0].tree.body:
-        if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
-            tracer.trace_return_values(node)
+    for handler in analysis.list_handlers("on_every_request"):
+        tracer.trace_return_values(handler)
     return list(tracer.open_relays)
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.api.request import Request
+from proxy.api.public.request import to_public_request
+from proxy.core.proxy_request import make_proxy_request
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.sip.address import parse_address
 from tests.support.calls.bench import CALLER, request, world
@@ -173,8 +174,8 @@ def test_get_source_group(groups):
 
 def test_source_group_and_check_source_address_in_policy(tmp_path):
     node = world(tmp_path)
-    received = Request(node.worker, request(), CALLER, 0)
-    assert received.source_group == -1
+    received = to_public_request(make_proxy_request(node.worker, request(), CALLER, 0))
+    assert received.source_group is None
     assert received.check_source_address(0) is None
     node.worker.features[AddressGroups].replace_entries([[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]])
     assert received.source_group == 8

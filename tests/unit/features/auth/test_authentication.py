@@ -8,10 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.registrar.lookup import target_for
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 from proxy.sip.digest_algorithms import (
@@ -390,9 +389,9 @@ def test_invite_is_authenticated_and_own_credentials_are_removed(world: AuthWorl
 
 
 def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: Path) -> None:
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if await request.authorize():
-            request.relay([target_for(b"sip:198.51.100.66:5060")])
+            request.relay("sip:198.51.100.66:5060")
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     line = alice.authorization(alice.request_challenges()[0])
@@ -606,9 +605,9 @@ def test_challenge_amplification_is_limited(world: AuthWorld, alice: Phone) -> N
 def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> None:
     seen: list[tuple[bool, bytes]] = []
 
-    async def policy(request: Request) -> None:
-        seen.append((await request.alias_lookup(), request.uri.raw))
-        request.challenge(realm=b"elsewhere", www=True)
+    async def policy(request: sipherd.Request) -> None:
+        seen.append((await request.alias_lookup(), str(request.uri).encode()))
+        request.challenge(realm="elsewhere", www=True)
 
     world = AuthWorld(tmp_path, policy=policy)
     world.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
@@ -725,8 +724,8 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
     The challenge never has stale=true, which would make a phone resend the same password forever.
     """
 
-    async def policy(request: Request) -> None:
-        request.challenge(*([b"sales"] if request.method == "MESSAGE" else []))
+    async def policy(request: sipherd.Request) -> None:
+        request.challenge(*(["sales"] if request.method == "MESSAGE" else []))
 
     world = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
     alice, to = Phone(world, b"alice", b"wonderland"), b"sip:alice@example.org"
@@ -741,7 +740,7 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
 def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) -> None:
     """This holds although foreign callers are challenged with the local realm."""
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if await request.authorize():
             request.reply(200)
 
@@ -775,10 +774,10 @@ def test_p_preferred_identity_does_not_authorize_another_users_from(world: AuthW
     ],
 )
 def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host, domain):
-    async def policy(request: Request) -> None:
-        user = await request.authorize(own=False)
+    async def policy(request: sipherd.Request) -> None:
+        user = await request.authorize(check_user=False)
         if user is not None:
-            request.reply(200, user.aor.decode())
+            request.reply(200, user.aor)
 
     world = AuthWorld(tmp_path, policy=policy, **options)
     for domains in (world.worker.server_identity.domains, world.registrar_rules.domains):
@@ -790,10 +789,10 @@ def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host,
 
 
 def test_authenticated_aor_does_not_depend_on_realm(tmp_path: Path) -> None:
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         user = await request.authorize()
         if user is not None:
-            request.reply(200, user.aor.decode())
+            request.reply(200, user.aor)
 
     alice = Phone(AuthWorld(tmp_path, policy=policy, realm=b"office"), b"alice", b"wonderland")
     line = alice.authorization(alice.request_challenges()[0])
@@ -855,9 +854,9 @@ def test_register_fails_after_domain_is_removed(world: AuthWorld) -> None:
 def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path) -> None:
     """A policy may challenge a caller with 401, as it does for REGISTER."""
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if await request.authorize(www=True):
-            request.relay([target_for(b"sip:198.51.100.66:5060")])
+            request.relay("sip:198.51.100.66:5060")
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": BOB, "to": BOB}
@@ -872,7 +871,7 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
 @pytest.mark.parametrize(("method", "checked"), [(b"REGISTER", "to"), (INVITE, "sender"), (b"MESSAGE", "sender")])
 @pytest.mark.parametrize("foreign", ["to", "sender"])
 def test_method_decides_which_address_the_user_must_own(tmp_path: Path, www, method, checked, foreign) -> None:
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if await request.authorize(www=www):
             request.reply(486)
 
@@ -901,7 +900,7 @@ def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path)
 
 
 def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if await request.authorize(realm="office"):
             request.reply(200)
 

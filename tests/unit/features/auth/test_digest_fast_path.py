@@ -8,23 +8,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import sipherd
 from proxy.limits import counters
-from proxy.routing.request import Request
 from proxy.sip.message import Message
+from tests.support.calls.world import use_policy
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 from tests.support.sizes import sized
 
 pytestmark = pytest.mark.compiled
 
 
-async def fast_policy(request: Request) -> None:
+async def fast_policy(request: sipherd.Request) -> None:
     if await request.authorize() is not None:
         request.save()
 
 
-async def general_policy(request: Request) -> None:
+async def general_policy(request: sipherd.Request) -> None:
     """Authorize with an explicit realm, which forces the general path."""
-    if await request.authorize(realm=b"example.com") is not None:
+    if await request.authorize(realm="example.com") is not None:
         request.save()
 
 
@@ -178,32 +179,32 @@ def test_locked_nonce_falls_back_to_general_path(path_pair):
     assert (refused, path_pair.compare_paths(line)) == (503, 200)
 
 
-@pytest.mark.parametrize(("options", "status"), [({"realm": b"other"}, 401), ({"www": False}, 407)])
+@pytest.mark.parametrize(("options", "status"), [({"realm": "other"}, 401), ({"www": False}, 407)])
 def test_fast_path_respects_realm_and_www_arguments(tmp_path, options, status):
     path_pair = PathPair(tmp_path, realm=b"example.com")
 
-    async def particular(request: Request) -> None:
+    async def particular(request: sipherd.Request) -> None:
         if await request.authorize(**options) is not None:
             request.save()
 
     assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[0])) == 200
     for world in path_pair.worlds:
-        world.core.policy = particular
+        use_policy(world, particular)
     assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1])) == status
 
 
 CALLEE = b"sip:100@198.51.100.20"
 
 
-async def default_call_policy(request: Request) -> None:
-    if await request.authorize() is not None:
-        request.add_header("X-Account", request.forwarding.authenticated_caller)
+async def default_call_policy(request: sipherd.Request) -> None:
+    if user := await request.authorize():
+        request.headers.add("X-Account", user.aor)
         request.relay()
 
 
-async def general_call(request: Request) -> None:
-    if await request.authorize(realm=b"example.com") is not None:
-        request.add_header("X-Account", request.forwarding.authenticated_caller)
+async def general_call(request: sipherd.Request) -> None:
+    if user := await request.authorize(realm="example.com"):
+        request.headers.add("X-Account", user.aor)
         request.relay()
 
 
@@ -214,7 +215,7 @@ class CallPathPair(PathPair):
         super().__init__(directory)
         assert self.compare_paths(self.phone.authorization(self.challenges[1])) == 200
         for world, policy in zip(self.worlds, (default_call_policy, general_call), strict=True):
-            world.core.policy = policy
+            use_policy(world, policy)
         self.challenges = challenges(self.invite(b""))
 
     def invite(self, headers: bytes, method: bytes = b"INVITE", **options: bytes) -> Message:

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.features.auth.user_queries import ALLOWED_URIS_QUERY_KIND, AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.sip.digest import compute_all_ha1s
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, MD5
+from tests.support.calls.world import use_policy
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 
 INVITE = b"INVITE"
@@ -345,10 +346,10 @@ def test_uri_table_names_apply_only_to_own_domain(tmp_path):
     node.database.uris[b"alice"] = [b"reception"]
     seen: list[object] = []
 
-    async def policy(request: Request) -> None:
-        seen.append(await request.authorize(realm=b"example.com"))
+    async def policy(request: sipherd.Request) -> None:
+        seen.append(await request.authorize(realm="example.com"))
 
-    node.core.policy = policy
+    use_policy(node, policy)
     alice = Phone(node, b"alice", b"wonderland")
     challenge = alice.request_challenges()[0]
     for nc, to in enumerate((b"sip:reception@example.net", b"sip:alice@example.net")):
@@ -364,8 +365,8 @@ def test_uri_table_names_apply_only_to_own_domain(tmp_path):
 def test_phone_cannot_choose_its_realm(tmp_path, realm, host):
     """It could otherwise claim any domain, because a plaintext password matches every realm."""
 
-    async def policy(request: Request) -> None:
-        if await request.authorize(realm=realm):
+    async def policy(request: sipherd.Request) -> None:
+        if await request.authorize(realm=realm and realm.decode()):
             request.reply(200)
 
     domains = (b"example.com", b"example.net")
@@ -427,8 +428,8 @@ def test_algorithm_downgrade_is_rejected(tmp_path):
 def test_digest_uri_of_server_is_rejected_for_initial_hidden_invite(tmp_path):
     """The server's address stands for the other party only inside a topology-hidden dialog."""
 
-    async def policy(request: Request) -> None:
-        request.hide()
+    async def policy(request: sipherd.Request) -> None:
+        request.hide_topology()
         if await request.authorize():
             request.reply(200)
 

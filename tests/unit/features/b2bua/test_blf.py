@@ -39,7 +39,7 @@ def test_blf_shows_transferor_idle_and_target_busy(tmp_path, calls):
 
 def test_blf_of_parking_slot(tmp_path):
     async def policy(request):
-        if request.method != "SUBSCRIBE" or not await request.watch(strangers=True):
+        if request.method != "SUBSCRIBE" or not await request.accept_subscription(other_domains=True):
             await parking_slots(request)
 
     harness = Harness(tmp_path, "101", policy=with_registrar(policy))

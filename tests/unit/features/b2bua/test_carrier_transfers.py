@@ -4,6 +4,7 @@ import pytest
 
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.shm.shards import SHARD_COUNT
+from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.answered_call import Call
@@ -26,10 +27,14 @@ RESTRICTED = "Privacy: id|P-Asserted-Identity: <sip:4940@carrier.example>"
 TEAMS_TARGET = "sip:198.51.100.7:5060;x-m=8:orgid:0a1b"
 TEAMS_REFERRER = "<sip:198.51.100.7:5060;x-m=8:orgid:2c3d;x-t=4e;x-ti=5f;x-tt=aGk%3D>"
 BACK_TO_GATEWAY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REFER":
-        if call := await request.transfer():
-            await call.relay_to("teams")
+        await request.transfer()
+    elif request.is_transfer:
+        await request.relay_to("teams")
     elif request.method == "REGISTER":
         request.save()
     else:
@@ -103,7 +108,9 @@ def test_restricted_identity_goes_only_where_policy_routes_it(tmp_path, target, 
 
     async def policy(request):
         if request.method == "REFER":
-            seen.append((await request.transfer()).message)
+            await request.transfer()
+        elif request.is_transfer:
+            seen.append(parse(request.received.text.encode()))
         elif request.method == "REGISTER":
             request.save()
         else:

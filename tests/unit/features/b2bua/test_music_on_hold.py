@@ -441,7 +441,7 @@ def test_bye_from_second_fork_of_first_party_does_not_end_call(tmp_path):
 def test_media_server_call_inherits_topology_hiding(tmp_path):
     async def hiding(request) -> None:
         if request.method == "INVITE" and not request.in_dialog:
-            request.hide(user=True)
+            request.hide_topology(keep_user=True)
         await transfer_music_renegotiate(request)
 
     harness = BlindTransfer(tmp_path, policy=with_registrar(hiding))

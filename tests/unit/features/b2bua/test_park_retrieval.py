@@ -264,8 +264,8 @@ def test_call_is_retrieved_while_park_is_still_in_progress(tmp_path):
 
 def test_no_recall_while_park_is_still_in_progress(tmp_path):
     async def policy(request) -> None:
-        if request.method == "REFER":
-            (await request.transfer()).park(b"701", seconds=1, back_to="sip:103@example.com")
+        if request.is_transfer and request.uri.user != "103":
+            request.park("701", timeout=1, recall_to="sip:103@example.com")
         else:
             await parking_slots(request)
 
@@ -357,7 +357,7 @@ def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
             if request.method == "REFER":
                 await request.transfer()
             else:
-                request.park(b"701", seconds=int(request.uri.user or 1))
+                request.park("701", timeout=int(request.uri.user or 1))
         except ValueError:
             refused.append(request.method)
 
@@ -390,7 +390,7 @@ def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
 
 def test_parked_call_times_out_after_given_seconds(tmp_path):
     async def policy(request) -> None:
-        request.relay() if request.in_dialog else request.park(b"701", seconds=5)
+        request.relay() if request.in_dialog else request.park("701", timeout=5)
 
     harness = Harness(tmp_path, "101", policy=with_registrar(policy))
     phone = call_parking_slot(harness)

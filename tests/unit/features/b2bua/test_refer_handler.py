@@ -8,16 +8,20 @@ from sipherd.testing.policy_kit import PolicyKit, credentials
 from tests.support.b2bua.answered_call import EXTERNAL_URI, Call
 
 REDIRECT_POLICY = """
-async def on_request(request):
-    call = await request.transfer() if request.method == "REFER" else request
-    if call.method == "REGISTER":
-        call.save()
-    elif call.in_dialog:
-        call.relay()
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    if request.method == "REFER":
+        await request.transfer()
+    elif request.method == "REGISTER":
+        request.save()
+    elif request.in_dialog:
+        request.relay()
     else:
-        call.record_route()
-        call.add_header("Subject", "anew" if call is request else "transferred")
-        await call.follow(await call.relay(call.lookup()))
+        request.record_route()
+        request.headers.add("Subject", "anew" if "Diversion" in request.headers else "first", below_added=True)
+        await request.follow_redirect(await request.relay(request.lookup()))
 """
 
 

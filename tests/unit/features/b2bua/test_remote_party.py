@@ -1,4 +1,4 @@
-"""Tests for `request.other_side`: whether the other party can handle a REFER itself."""
+"""Tests for `request.peer_supports`: whether the other party can handle a REFER itself."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from sipherd.testing.policy_kit import PolicyKit, address
 from tests.support.b2bua.answered_call import Call
 
 POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
     elif request.in_dialog and request.method == "REFER":
-        request.reply(200 if request.other_side.takes("REFER") else 405)
+        request.reply(200 if request.peer_supports("REFER") else 405)
     elif request.in_dialog:
         request.relay()
     else:
         request.record_route()
-        request.relay(request.lookup() or [target_for(b"sip:far@198.51.100.7")])
+        request.relay(request.lookup() or [sipherd.Target("sip:far@198.51.100.7")])
 """
 ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
 

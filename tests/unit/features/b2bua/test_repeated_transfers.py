@@ -302,7 +302,7 @@ def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
     """
 
     async def policy(request) -> None:
-        is_first = request.source.host == b"192.0.2.2"
+        is_first = request.source.host == "192.0.2.2"
         await (transfer_notify_never if is_first else transfer_notify_result)(request)
 
     harness = kind(tmp_path, policy=with_registrar(policy))

@@ -69,7 +69,7 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     seen = []
 
     async def policy(call) -> None:
-        seen.append((call.source.host, call.listener))
+        seen.append((call.source.host.encode(), listeners.index(call.socket)))
         await record_all(call)
 
     flow = Flow(tmp_path)
@@ -301,10 +301,11 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
     seen = []
 
     async def policy(request) -> None:
-        call = await request.transfer() if request.method == "REFER" else request
-        if call is not request:
-            seen.append((call.listener, call.message.via.port, call.transferred_by.aor))
-        await record_all(call)
+        if request.is_transfer:
+            seen.append(
+                (listeners.index(request.socket), request.received.via_port, request.transferred_by.aor.encode())
+            )
+        await (request.transfer() if request.method == "REFER" else record_all(request))
 
     flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
     settings = DialogSettings(enabled=True, capacity=99)
@@ -331,7 +332,7 @@ def test_account_billed_for_either_bridged_leg_is_used():
 def test_media_server_may_be_a_user_and_uses_listener_of_refer(tmp_path):
     async def policy(request) -> None:
         is_refer = request.method == "REFER"
-        await record_all(await request.transfer(music="sip:moh@example.com") if is_refer else request)
+        await (request.transfer(music="sip:moh@example.com") if is_refer else record_all(request))
 
     flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
     settings = DialogSettings(enabled=True, capacity=99)

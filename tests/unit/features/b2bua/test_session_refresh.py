@@ -2,7 +2,6 @@
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor_request_media
 from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomTransfer, sdp_with_new_port
@@ -24,7 +23,7 @@ class SessionTimerTransfer(RandomTransfer):
     def __init__(self, directory, policy, has_relay: bool = False, is_b2bua: bool = True) -> None:
         async def b2bua_policy(request) -> None:
             if is_b2bua and request.method == "INVITE" and not request.in_dialog:
-                request.stand_between()
+                request.b2bua()
             await policy(request)
 
         self.has_relay = has_relay
@@ -169,10 +168,12 @@ def complete_transfer(directory, renegotiate: bool = False, has_relay: bool = Fa
 
     async def policy(request) -> None:
         if request.method == "REFER":
-            request = await request.transfer(renegotiate=renegotiate)
-            request.stand_between()
+            await request.transfer(renegotiate=renegotiate)
+            return
+        if request.is_transfer:
+            request.b2bua()
         if has_relay and not request.in_dialog:
-            assert anchor_request_media(request)
+            assert request.anchor_media()
         await policies.relay_all(request)
 
     harness = SessionTimerTransfer(directory, policy, has_relay)
@@ -201,11 +202,12 @@ def test_server_refreshes_in_place_of_transferor_until_new_peer_does(tmp_path, h
 
     async def policy(request) -> None:
         if request.method == "REFER":
-            request = await request.transfer()
+            await request.transfer()
+            return
         if has_relay and not request.in_dialog:
-            assert anchor_request_media(request)
+            assert request.anchor_media()
         if is_hidden and request.method == "INVITE" and not request.in_dialog:
-            request.hide()
+            request.hide_topology()
         elif not request.in_dialog:
             request.record_route()
         await policies.relay_all(request)
@@ -236,7 +238,7 @@ def test_refresh_does_not_undo_next_transfer(tmp_path):
 def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     async def policy(request) -> None:
         if not request.in_dialog:
-            request.stand_between()
+            request.b2bua()
         await policies.parking_slots(request)
 
     harness = Harness(tmp_path, "101", policy=policies.with_registrar(policy))

@@ -9,7 +9,6 @@ from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
-from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
 from proxy.subscriptions.notifier import MAX_CALL_LIVENESS_CHECKS_PER_TICK, MAX_USERS_CHECKED_PER_TICK, Notifier
@@ -123,8 +122,8 @@ def test_dialog_info_has_identifiers_needed_for_pickup(tmp_path):
 def test_blf_does_not_reveal_caller_anonymised_by_policy(tmp_path):
     async def policy(request) -> None:
         if request.method == "INVITE":
-            request.change_from(uri=b"sip:anonymous@anonymous.invalid")
-        if not await request.watch():
+            request.change_from(uri="sip:anonymous@anonymous.invalid")
+        if not await request.accept_subscription():
             await record_all(request)
 
     harness = Harness(tmp_path, "101", "102", "103", shows_callers=True, policy=with_registrar(policy))
@@ -720,7 +719,7 @@ async def feature_code_policy(request):
         request.save()
     elif request.in_dialog or request.method != "INVITE":
         request.relay()
-    elif not request.uri.user.startswith(b"*8"):
+    elif not request.uri.user.startswith("*8"):
         request.record_route()
         request.relay(request.lookup())
     elif not await request.pick_up(request.uri.user[2:]):
@@ -744,16 +743,16 @@ def test_call_pickup_with_feature_code(tmp_path):
 
 async def group_policy(request):
     """A policy in which 200 rings 103, and other calls go to 102's voicemail."""
-    if request.method == "SUBSCRIBE" and await request.watch():
+    if request.method == "SUBSCRIBE" and await request.accept_subscription():
         return
     if request.method == "REGISTER":
         request.save()
         return
     request.record_route()
-    if request.uri.user == b"200":
+    if request.uri.user == "200":
         request.relay(request.lookup("sip:103@example.com"))
     else:
-        request.relay([target_for(b"sip:102@192.0.2.3")])
+        request.relay(["sip:102@192.0.2.3"])
 
 
 def test_blf_follows_the_phone_that_actually_rings(tmp_path):
@@ -797,17 +796,17 @@ def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
 
 async def serial_fork_policy(request):
     """A policy in which 200 rings 102 and 103, 300 rings 102 then 103, and 400 rings 102 twice."""
-    if request.method == "SUBSCRIBE" and await request.watch():
+    if request.method == "SUBSCRIBE" and await request.accept_subscription():
         return
     if request.method == "REGISTER":
         request.save()
         return
     request.record_route()
     first, second = (request.lookup(f"sip:{user}@example.com") for user in ("102", "103"))
-    if request.uri.user == b"200":
+    if request.uri.user == "200":
         request.relay(first + second)
     elif (await request.relay(first, timeout=5)).status >= 300:
-        request.relay(first if request.uri.user == b"400" else second)
+        request.relay(first if request.uri.user == "400" else second)
 
 
 @pytest.fixture
@@ -918,14 +917,14 @@ def test_decline_does_not_affect_other_phone_with_same_private_address(group):
 
 async def voicemail_policy(request):
     """A policy that sends unregistered users to voicemail; 200 is a group with one member."""
-    if request.method == "SUBSCRIBE" and await request.watch():
+    if request.method == "SUBSCRIBE" and await request.accept_subscription():
         return
     if request.method == "REGISTER":
         request.save()
         return
     request.record_route()
-    group = request.lookup("sip:103@example.com") if request.uri.user == b"200" else []
-    request.relay(request.lookup() or group or [target_for(b"sip:mailbox@192.0.2.3:5070")])
+    group = request.lookup("sip:103@example.com") if request.uri.user == "200" else []
+    request.relay(request.lookup() or group or ["sip:mailbox@192.0.2.3:5070"])
 
 
 def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from tests.support.calls.flow import Flow
+from tests.support.calls.world import use_policy
 
 BOTH_RING = ["reply bob 180", "reply desk 180"]
 COMPLETED_ELSEWHERE = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
@@ -23,18 +23,18 @@ COMPLETED_ELSEWHERE = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
 def start_call(directory: Path, *more: str, **options: float) -> Flow:
     """Start a call that forks to bob's two phones, with a mailbox as fallback."""
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         request.record_route()
         try:
             await request.relay(request.lookup(), **options)  # type: ignore[arg-type]
-            await request.relay([target_for(b"sip:mailbox@192.0.2.9")])
+            await request.relay("sip:mailbox@192.0.2.9")
         finally:
             request.log("over")
 
     flow = Flow(directory)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
-    flow.world.core.policy = policy
+    use_policy(flow.world, policy)
     flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node_id=1, is_anycast_cluster=True)
     flow.run(["invite alice bob call_id=x", "show Reason"])
     return flow
@@ -54,12 +54,12 @@ def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5
     ("options", "before", "status", "seconds", "cancelled"),
     [
         ({}, [], 180, 0.6, ""),
-        ({"silence": 1}, ["wait 0.7"], 180, 0.4, ""),
+        ({"response_timeout": 1}, ["wait 0.7"], 180, 0.4, ""),
         ({}, ["reply desk 180", "reply desk 486"], 180, 0.6, ""),
-        ({"ring_on": True}, ["reply desk 603"], 180, 0.6, ""),
+        ({"continue_on_6xx": True}, ["reply desk 603"], 180, 0.6, ""),
         ({}, ["reply desk 180"], 200, 0.6, "desk"),
         ({}, ["reply desk 180", "wait 31.7"], 200, 0.4, "desk"),  # after the last retransmission
-        ({"silence": 1}, ["reply desk 180", "wait 0.7"], 200, 0.4, "desk"),
+        ({"response_timeout": 1}, ["reply desk 180", "wait 0.7"], 200, 0.4, "desk"),
         ({"timeout": 4}, BOTH_RING, 200, 4.1, "bob desk"),
         ({}, BOTH_RING, 200, 181.1, "bob desk"),
     ],
@@ -79,7 +79,7 @@ def test_node_that_missed_the_response_withdraws_silently(tmp_path, options, bef
 
 
 def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path):
-    flow = start_call(tmp_path, silence=1)
+    flow = start_call(tmp_path, response_timeout=1)
     flow.run(["reply desk 100", "wait 1.1"])
     replicate_remote_response(flow, 180)
     assert [line.split()[:3] for line in flow.reply("desk", "486")] == [["desk", "<-", "ACK"]]

@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
 from proxy.dialog.encoding.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
 from proxy.dialog.legs.local_requests import HeadersAndBody
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS
-from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.uac.byes import DIALOG_VARIABLE_FOR_BYE_HEADERS
 from proxy.features.uac.dialog_client import DialogRequest
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -45,7 +44,7 @@ def test_which_requests_create_a_dialog(tmp_path: Path, work: str, method: str, 
 def test_invalid_create_dialog_yields_500_and_no_record(tmp_path: Path, method: str, tag: str) -> None:
     """A MESSAGE creates no dialog, and a sharing tag must be configured."""
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         request.create_dialog(tag=tag)
 
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
@@ -60,16 +59,20 @@ def test_invalid_create_dialog_yields_500_and_no_record(tmp_path: Path, method: 
 @pytest.mark.parametrize(
     "steps",
     [
-        ["create_dialog('Pp', 60, 'east')", "create_dialog()"],
-        ["join_profile('caller', 'alice')", "create_dialog('Pp', 60, 'east')"],
-        ["create_dialog('P', 90)", "create_dialog(timeout=60)", "create_dialog(tag='east')", "create_dialog('p')"],
+        ["create_dialog('Pp', timeout=60, tag='east')", "create_dialog()"],
+        ["join_profile('caller', 'alice')", "create_dialog('Pp', timeout=60, tag='east')"],
+        [
+            "create_dialog('P', timeout=90)",
+            "create_dialog(timeout=60)",
+            "create_dialog(tag='east')",
+            "create_dialog('p')",
+        ],
     ],
 )
 def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     """It also sets the ping flags and the sharing tag, even if the dialog already exists."""
     policy = "\n".join(f"request.{step}" for step in (*steps, "relay()"))
     kit = with_policy(tmp_path, policy, profiles=["caller"])
-    kit.world.worker.features[CallTracker].forks.stores_sdp = True  # the record then stores more fields
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert invite.header("Record-Route"), "otherwise the BYE would bypass the server"
     kit.answer(invite, 200)
@@ -143,7 +146,7 @@ def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(tmp_path: Path, end
     [
         ("change_from(uri='sip:n@x')", (b"sip:n@x", b"", b"")),
         ("change_to(uri='sip:n@x')", (b"", b"sip:n@x", b"")),
-        ("replace_header('Contact', '<sip:n@x>')", (b"", b"", b"sip:n@x")),
+        ("headers['Contact'] = '<sip:n@x>'", (b"", b"", b"sip:n@x")),
     ],
 )
 def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, stored: object) -> None:
@@ -439,7 +442,7 @@ def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
 @pytest.mark.parametrize("was_away", [False, True])
 @pytest.mark.parametrize("is_requested", [False, True])
 def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_requested, was_away):
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         if not request.in_dialog:
             request.create_dialog("p", tag="east")
         request.relay()

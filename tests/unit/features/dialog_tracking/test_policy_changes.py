@@ -6,15 +6,13 @@ from pathlib import Path
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
-from proxy.core.reply import Reply
 from proxy.dialog.encoding.decoded import DialogRecord
 from proxy.dialog.encoding.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_FLAG_GATEWAY
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.registrar.lookup import target_for
 from tests.support.calls.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 
@@ -31,30 +29,30 @@ class Call:
         self.contact = contact
         self.validities: list[Validity] = []
         self.fixed: list[tuple[bytes, bytes]] = []
-        script = script_of(self.on_request, self.on_reply)
+        script = script_of(self.route, self.on_reply)
         self.world = World(directory, script, dialogs=DialogSettings(enabled=True))
         self.alice, self.bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
 
-    async def on_request(self, request: Request) -> None:
+    async def route(self, request: sipherd.Request) -> None:
         if request.in_dialog:
             self.validities.append(request.validate_dialog())
-            before = request.uri.raw
+            before = str(request.uri).encode()
             assert request.fix_route()
-            self.fixed.append((before, request.uri.raw))
+            self.fixed.append((before, str(request.uri).encode()))
             if request.method == "INVITE":
-                request.replace_header(b"m", b"<%b>" % MOVED)
+                request.headers["m"] = f"<{MOVED.decode()}>"
             request.relay()
             return
         request.create_dialog()
-        request.change_from(uri=b"sip:+4930123456@example.com")
-        request.change_from(display=b"Sales")
-        request.change_to(uri=b"sip:555@gateway.example.com")
-        request.replace_header(b"m", b"<%b>" % self.contact)
-        request.relay([target_for(b"sip:bob@192.0.2.2:5060")])
+        request.change_from(uri="sip:+4930123456@example.com")
+        request.change_from(name="Sales")
+        request.change_to(uri="sip:555@gateway.example.com")
+        request.headers["m"] = f"<{self.contact.decode()}>"
+        request.relay("sip:bob@192.0.2.2:5060")
 
-    def on_reply(self, request: Request, reply: Reply) -> None:
+    def on_reply(self, request: sipherd.Request, reply: sipherd.Reply) -> None:
         if reply.method == "INVITE":
-            reply.replace_header(b"Contact", b"<%b>" % BOB_CONTACT)
+            reply.headers["Contact"] = f"<{BOB_CONTACT.decode()}>"
 
     def deliver(self, data: bytes, source: ScriptedPhone) -> list[Sent]:
         sent = self.world.deliver(data, source.at)

@@ -126,7 +126,7 @@ def test_gateway_result_is_response_the_caller_would_get(
     """The result is the best response from any gateway."""
     kit = with_policy(
         tmp_path,
-        "way = await request.relay_to('trunk', try_next=(404, 486, 500))\n"
+        "way = await request.relay_to('trunk', failover_on=(404, 486, 500))\n"
         "request.reply(480, f'{way.status} {way.response and way.response.status}')",
         gateways=TRUNK,
     )
@@ -293,7 +293,7 @@ def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Pat
     members = {f"gw{n}": {"uri": f"sip:{NORTH_ADDRESS}", "listener": each} for n, each in enumerate(LISTENERS)}
     kit = with_policy(
         tmp_path,
-        "request.add_header('X-Gateway', request.gateway.name)\nrequest.relay([target_for('sip:1@192.0.2.9')])",
+        "request.headers.add('X-Gateway', request.gateway.name)\nrequest.relay('sip:1@192.0.2.9')",
         gateways={"a": {"members": members}},
         listeners=LISTENERS,
     )
@@ -320,7 +320,7 @@ def test_nat_address_and_original_from_are_restored_from_route(
         if not request.in_dialog:
             request.record_route()
             request.{change}
-        there = target_for("sip:1@192.0.2.9:5060", socket="{leaves_by}")
+        there = sipherd.Target("sip:1@192.0.2.9:5060", socket="{leaves_by}")
         request.relay(None if request.in_dialog else [there])
         """,
         listeners=LISTENERS,
@@ -344,7 +344,7 @@ def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
 
 def test_dropped_request_is_not_sent_to_a_gateway(tmp_path: Path) -> None:
     body = """
-        await request.relay([target_for(b'sip:bob@nowhere.example')])
+        await request.relay('sip:bob@nowhere.example')
         request.drop()
         request.log('tried', status=(await request.relay_to('trunk')).status)
         """

@@ -16,6 +16,7 @@ from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World
 from tests.support.cluster.peer_states import NODE_ISOLATED, set_peer_state
+from tests.support.policy_text import EVERY_REQUEST
 
 MEMBERS = {
     "north": {"uri": "sip:192.0.2.50", "listener": "192.0.2.100:5070"},
@@ -31,7 +32,7 @@ class PingedGateway:
 
     def __init__(self, directory: Path, name: str = "north") -> None:
         script = directory / "routing.py"
-        script.write_text("async def on_request(request):\n    request.reply(404)\n")
+        script.write_text(f"{EVERY_REQUEST}    request.reply(404)\n")
         self.kit = PolicyKit(script, gateways={"c": {"members": MEMBERS}}, listeners=LISTENERS)
         self.prober = GatewayProber(self.kit.world.worker)
         self.name = name

@@ -16,12 +16,16 @@ from proxy.sip.header_ids import RECORD_ROUTE
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
+from tests.support.policy_text import EVERY_REQUEST
 from workers.runtime.gateways import GatewaySetDefinition, build_gateway_set_definitions, gateway_entry_from_settings
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 
 NAME = "c1.sbc.example.net:5070"
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
     elif request.gateway:
@@ -111,7 +115,7 @@ def test_our_name_is_selected_by_listener(tmp_path, source, listener, name):
         title: {"uri": "sip:192.0.2.50", "our_name": f"{title}.example", "listener": at}
         for title, at in listeners.items()
     }
-    policy = "request.record_route(); request.relay([target_for('sip:bob@192.0.2.2')])"
+    policy = "request.record_route(); request.relay('sip:bob@192.0.2.2')"
     options = {"listeners": [*listeners.values()], "gateways": {"a": {"members": members}}}
     kit = with_policy(tmp_path, policy, **options)
     invite = kit.request("INVITE", "sip:bob@one.example", source=source, listener=listener)[-1]
@@ -140,15 +144,15 @@ def test_inbound_call_to_our_name_is_local_and_record_routed_with_it(kit: Policy
 @pytest.mark.parametrize(
     ("work", "contact"),
     [
-        ("request.record_route(); request.add_header('X', '1')", f"<sip:alice@{NAME}>"),
+        ("request.record_route(); request.headers.add('X', '1')", f"<sip:alice@{NAME}>"),
         # without Record-Route the BYE would bypass the proxy
         ("pass", "<sip:alice@192.0.2.1:5060>"),
-        ("request.record_route(); request.replace_header('Contact', '<sip:x@y>')", "<sip:x@y>"),
+        ("request.record_route(); request.headers['Contact'] = '<sip:x@y>'", "<sip:x@y>"),
     ],
 )
 def test_contact_is_rewritten_only_when_record_routing(tmp_path: Path, work: str, contact: str) -> None:
     script = tmp_path / "routing.py"
-    script.write_text(f"async def on_request(request):\n    {work}\n    await request.relay_to('a')\n")
+    script.write_text(f"{EVERY_REQUEST}    {work}\n    await request.relay_to('a')\n")
     members = {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}
     kit = PolicyKit(script, gateways={"a": {"members": members}})
     kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
@@ -160,7 +164,7 @@ def test_our_name_combines_with_other_policy_changes(tmp_path: Path) -> None:
     policy = """
     request.record_route()
     if not request.in_dialog:
-        request.remove_header("Subject")
+        del request.headers["Subject"]
         request.change_from(uri="sip:office@example.com")
     await (request.relay() if request.in_dialog else request.relay_to("a"))
     """

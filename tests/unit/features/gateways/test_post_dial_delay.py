@@ -15,7 +15,10 @@ from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import challenge
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     way = await request.relay_to("carriers"{options})
     taken = way.gateway.name if way.gateway else "nobody"
     request.log("way", level="debug", status=way.status, taken=taken)
@@ -40,7 +43,7 @@ def sent_requests(sent: list[Sent]) -> list[tuple[str, str]]:
     return [(datagram.to.hostport.decode(), datagram.line.split()[0]) for datagram in sent]
 
 
-@pytest.mark.parametrize("options", ["", ", silence=20"])
+@pytest.mark.parametrize("options", ["", ", response_timeout=20"])
 def test_call_that_does_not_ring_in_time_fails_over(tmp_path: Path, options: str) -> None:
     kit = kit_of(tmp_path, options)
     invite = call(kit)
@@ -106,8 +109,8 @@ def test_last_gateway_has_no_ringing_timeout(tmp_path: Path) -> None:
         ({"calls": 1}, "sip:112@example.com", "", True),
         ({"up": False}, NUMBER, "", False),
         ({"enabled": False}, NUMBER, "", False),
-        ({}, NUMBER, ", at_most=1", False),
-        ({}, NUMBER, ", at_most=2", True),
+        ({}, NUMBER, ", max_attempts=1", False),
+        ({}, NUMBER, ", max_attempts=2", True),
     ],
 )
 def test_attempt_is_cancelled_only_if_next_gateway_can_take_the_call(
@@ -165,7 +168,7 @@ def test_ringing_timeout_skips_other_addresses_of_same_gateway(tmp_path):
 def test_auth_challenge_does_not_restart_ringing_timeout(tmp_path: Path) -> None:
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "secret"}
     members = {"north": north, "south": {"uri": "sip:192.0.2.51"}}
-    kit = kit_of(tmp_path, ", try_next={503}", members=members)
+    kit = kit_of(tmp_path, ", failover_on={503}", members=members)
     first = call(kit)
     kit.advance(1)
     kit.answer(kit.answer(first, 407, headers=challenge())[-1], 100)
@@ -180,8 +183,8 @@ def test_ringing_timeout_does_not_apply_to_message(tmp_path: Path) -> None:
     assert SOUTH not in dict(sent_requests(kit.advance(6.2)))
 
 
-def test_ringing_timeout_fails_over_regardless_of_try_next(tmp_path: Path) -> None:
-    kit = kit_of(tmp_path, options=", try_next={503}")
+def test_ringing_timeout_fails_over_regardless_of_failover_on(tmp_path: Path) -> None:
+    kit = kit_of(tmp_path, options=", failover_on={503}")
     kit.answer(call(kit), 100)
     assert (SOUTH, "INVITE") in sent_requests(kit.advance(6.2))
 

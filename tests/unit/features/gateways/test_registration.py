@@ -18,6 +18,7 @@ from proxy.shm.gateway_table import (
 )
 from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit
+from tests.support.policy_text import EVERY_REQUEST
 
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 NORTH = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us"}}}}
@@ -47,7 +48,7 @@ class Carrier:
 
     def __init__(self, directory: Path) -> None:
         script = directory / "routing.py"
-        script.write_text("async def on_request(request):\n    request.reply(200)\n")
+        script.write_text(f"{EVERY_REQUEST}    request.reply(200)\n")
         self.kit = PolicyKit(script, gateways=NORTH, listeners=LISTENERS)
         self.table = self.kit.world.worker.features[Gateways].state_table
         self.row = self.table.find_row(b"north")

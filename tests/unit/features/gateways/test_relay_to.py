@@ -25,6 +25,7 @@ from proxy.shm.gateway_table import (
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
+from tests.support.decorated_policies import logged
 from tests.support.features.gateway_calls import calls_on
 
 CARRIERS = {
@@ -55,7 +56,7 @@ def kit(make_kit: KitFactory) -> PolicyKit:
         result = await request.relay_to("carriers")
         taken = result.gateway.name if result.gateway else "nobody"
         tried = len(result.tried)
-        request.worker.log.debug("result", status=result.status, taken=taken, tried=tried)
+        request.log("result", "debug", status=result.status, taken=taken, tried=tried)
         """
     )
 
@@ -70,7 +71,7 @@ def is_invite(sent: Sent) -> bool:
 
 
 def logged_result(kit: PolicyKit) -> str:
-    return [line for line in kit.log if line.startswith("result ")][-1]
+    return f"result {logged(kit, 'result')[-1]}"
 
 
 def test_first_gateway_gets_number_unchanged(kit: PolicyKit) -> None:
@@ -131,7 +132,7 @@ def test_result_reports_status_of_request_that_could_not_be_sent(make_kit: KitFa
 
 
 def test_policy_limits_number_of_attempts_and_response_timeout(make_kit: KitFactory) -> None:
-    kit = make_kit('await request.relay_to("carriers", at_most=2, silence=1)')
+    kit = make_kit('await request.relay_to("carriers", max_attempts=2, response_timeout=1)')
     assert call(kit).to.host == b"192.0.2.50"
     second = [sent_message for sent_message in kit.advance(1.1) if is_invite(sent_message)][-1]
     assert second.to.host == b"192.0.2.51"
@@ -242,7 +243,7 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(make_kit: KitFa
 
 def test_least_loaded_order_is_computed_per_resource(make_kit: KitFactory) -> None:
     members = {name: {"uri": f"sip:192.0.2.5{name}"} for name in "12"}
-    body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
+    body = 'await request.relay_to("all", resource=request.uri.user.strip("-"))'
     kit = make_kit(body, {"all": {"order": "free", "members": members}})
     gateways = kit.world.worker.features[Gateways].sets["all"].members
     gateways[:] = [Gateway(g.definition._replace(resource="a=9;b=9"), g.state_table_row) for g in gateways]
@@ -356,7 +357,7 @@ def test_cancelled_calls_do_not_mark_gateway_down(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(
-    ("limits", "after", "expected"), [("silence=0", 9, []), ("silence=0, timeout=2", 2.1, ["CANCEL"])]
+    ("limits", "after", "expected"), [("response_timeout=0", 9, []), ("response_timeout=0, timeout=2", 2.1, ["CANCEL"])]
 )
 def test_policy_sets_gateway_timeouts(make_kit: KitFactory, limits: str, after: float, expected: list[str]) -> None:
     kit = make_kit(f'await request.relay_to("carriers", {limits})')
@@ -458,11 +459,11 @@ def test_gateway_is_called_from_its_configured_listener(make_kit: KitFactory) ->
     assert call(kit).listener == 1
 
 
-@pytest.mark.parametrize("key", ["request.uri.user", "request.uri.user.decode()"])
-def test_same_key_selects_same_gateway_and_keeps_request_uri(make_kit: KitFactory, key: str) -> None:
+def test_same_key_selects_same_gateway_and_keeps_request_uri(make_kit: KitFactory) -> None:
     members = {f"r{n}": {"uri": f"sip:192.0.2.{n}"} for n in range(10, 20)}
     kit = make_kit(
-        f'await request.relay_to("registrars", key={key})', {"registrars": {"keep_uri": True, "members": members}}
+        'await request.relay_to("registrars", key=request.uri.user)',
+        {"registrars": {"keep_uri": True, "members": members}},
     )
     seen = {}
     for user in ("alice", "bob", "carol", "dave"):
@@ -504,7 +505,7 @@ def test_in_dialog_request_follows_route_set(make_kit: KitFactory) -> None:
     assert done.message.status == 200
 
 
-@pytest.mark.parametrize("limit", ["silence", "timeout"])
+@pytest.mark.parametrize("limit", ["response_timeout", "timeout"])
 def test_result_reports_response_to_in_dialog_request(make_kit: KitFactory, limit: str) -> None:
     kit = make_kit(
         f"""

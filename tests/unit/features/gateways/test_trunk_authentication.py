@@ -36,15 +36,17 @@ from tests.support.features.gateway_calls import (
     responses,
     trunk_kit,
 )
+from tests.support.policy_text import EVERY_REQUEST
 
 RETARGETING_POLICY = """
-from proxy.registrar.lookup import target_for
+import sipherd
 
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         outcome = await request.relay()
         if outcome.status == 403:
-            await request.relay([target_for(b"sip:other@{}")])
+            await request.relay("sip:other@{}")
     else:
         request.record_route()
         await request.relay_to("trunk")
@@ -159,7 +161,7 @@ def test_challenge_is_forwarded_if_gateway_has_no_credentials(kit: PolicyKit) ->
 
 
 def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
-    kit = trunk_kit(tmp_path, "async def on_request(request):\n    request.relay()\n")
+    kit = trunk_kit(tmp_path, f"{EVERY_REQUEST}    request.relay()\n")
     (invite,) = requests(kit.request("INVITE", "sip:+4930@192.0.2.50"))
     (rejection,) = responses(kit.answer(invite, 407, headers=challenge()))
     assert rejection.message.status == 407
@@ -272,9 +274,9 @@ def test_credentials_go_only_to_their_gateway_when_policy_retargets(
 
 
 def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> None:
-    marked = 'there = target_for(request.uri.raw); request.add_header("X", "1", there)'
+    marked = 'there = sipherd.Target(request.uri); there.add_header("X", "1")'
     policy = POLICY.replace("request.relay()", f"{marked}; request.relay([there])")
-    kit = trunk_kit(tmp_path, f"from proxy.registrar.lookup import target_for{policy}")
+    kit = trunk_kit(tmp_path, policy)
     (info,) = kit.follow_up(answered_call(kit), "INFO")
     (again,) = kit.answer(info, 407, headers=challenge())
     assert (again.header("X"), digest_params(again)[b"username"]) == ("1", b"Us")
@@ -305,13 +307,13 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
 @pytest.mark.parametrize(
     "rerouting",
     [
-        '[target_for(request.uri.raw, "sip:192.0.2.70")]',
+        '[sipherd.Target(request.uri, next_hop="sip:192.0.2.70")]',
         'request.lookup("sip:eve@example.com")',
         'request.lookup("sip:zoe@example.com")',
     ],
 )
 def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, rerouting: str) -> None:
-    kit = trunk_kit(tmp_path, RETARGETING_POLICY.replace('[target_for(b"sip:other@{}")]', rerouting))
+    kit = trunk_kit(tmp_path, RETARGETING_POLICY.replace('"sip:other@{}"', rerouting))
     kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
     kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
     (bye,) = kit.follow_up(answered_call(kit), "BYE")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
+from proxy.core.proxy_request import make_proxy_request
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.targets import is_reached_over_tls, reachable_targets
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter, filter_reachable_bindings
@@ -163,7 +163,7 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
         PushNotifier(worker, request_store),
         FlowTables([FlowTable.create(0, 7)]),
     )
-    received = Request(worker, request(method), CALLER, 0)
+    received = make_proxy_request(worker, request(method), CALLER, 0)
     assert len(reachable_targets(worker, received, CALLED, [phone])) == count
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.relays import RETRANSMIT_INTERVALS_S
 from proxy.features.media.sdp_rewrite import MAX_RELAY_ATTEMPTS
@@ -459,7 +458,7 @@ def party(*streams: int) -> dict:
 
 
 def test_call_uses_relay_set_chosen_by_policy(tmp_path):
-    proxy = MediaProxy(tmp_path, anchoring(engines=2))
+    proxy = MediaProxy(tmp_path, anchoring(relay_set=2))
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     relay_client.set_relays({0: [], 2: list(relay_client.relays_by_name.values())})
     Call(proxy).set_up()
@@ -478,7 +477,7 @@ def test_cdr_of_recorded_call_lists_its_files(tmp_path):
 
 
 def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
-    call = Call(MediaProxy(tmp_path, anchoring("rtp", "srtp", ("inside", "outside"))))
+    call = Call(MediaProxy(tmp_path, anchoring(caller="rtp", callee="srtp", networks=("inside", "outside"))))
     carol = call.add_fork_target("carol", 3)
     call.send_invite()
     offers = call.relay.commands
@@ -495,15 +494,15 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
 @pytest.mark.parametrize(
     "arguments",
     [
-        *(("webrtc", "isdn"), ("isdn", "rtp")),
-        *(("", "", each) for each in ((), ("inside",), ("in side", "out"))),
-        *(("", "", None, False, 0, each) for each in ("PCMA", ("PCMA PCMU",), ("",))),
+        *({"caller": "webrtc", "callee": "isdn"}, {"caller": "isdn", "callee": "rtp"}),
+        *({"networks": each} for each in ((), ("inside",), ("in side", "out"))),
+        *({"codecs": each} for each in ("PCMA", ("PCMA PCMU",), ("",))),
     ],
 )
 def test_invalid_anchor_media_arguments_raise(tmp_path, arguments):
     async def policy(request) -> None:
         with pytest.raises(ValueError, match=r"media profile must|two interface names|codecs must"):
-            anchor_request_media(request, *arguments)
+            request.anchor_media(**arguments)
         request.reply(480)
 
     call = Call(MediaProxy(tmp_path, policy))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor_request_media
 from tests.support.calls.policies import parking_slots
 from tests.support.features.fake_media_relay import MediaProxy, anchored, port_in, sdp, transferring
 from tests.support.features.media_call import Call
@@ -14,11 +13,12 @@ from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_
 @pytest.mark.parametrize("has_relay", [True, False])
 def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_relay):
     async def policy(request) -> None:
-        call = await request.transfer() if request.method == "REFER" else request
-        if has_relay or call is request:
-            await anchored(call)
+        if request.method == "REFER":
+            await request.transfer()
+        elif has_relay or not request.is_transfer:
+            await anchored(request)
         else:
-            call.relay(call.lookup())
+            request.relay(request.lookup())
 
     call = Call(proxy := MediaProxy(tmp_path, policy))
     carol, bob = proxy.phone("carol", 3), call.bob
@@ -47,14 +47,13 @@ def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
 @pytest.mark.parametrize("anchored_user", ["bob", "carol"])
 def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, anchored_user):
     async def policy(request) -> None:
-        call = await request.transfer() if request.method == "REFER" else request
-        if call is None:
-            return
-        if call.method == "INVITE" and not call.in_dialog and call.uri.user != anchored_user.encode():
-            call.record_route()
-            call.relay(call.lookup())
+        if request.method == "REFER":
+            await request.transfer()
+        elif request.method == "INVITE" and not request.in_dialog and request.uri.user != anchored_user:
+            request.record_route()
+            request.relay(request.lookup())
         else:
-            await anchored(call)
+            await anchored(request)
 
     call = Call(proxy := MediaProxy(tmp_path, policy))
     alice, bob, carol = call.alice, call.bob, proxy.phone("carol", 3)
@@ -115,8 +114,8 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
         if request.method == "REGISTER":
             request.save()
             return
-        if request.message.from_uri.startswith(b"sip:bob@") and not request.in_dialog:
-            assert anchor_request_media(request)
+        if request.from_uri.user == "bob" and not request.in_dialog:
+            assert request.anchor_media()
         await parking_slots(request)
 
     call = Call(proxy := MediaProxy(tmp_path, policy))

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from proxy.features.b2bua.parking import find_parked_call, start_parking_recall
-from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import on_play_response, start_music, stop_music
 from tests.support.calls.policies import parking_slots, with_registrar
@@ -79,7 +78,7 @@ def test_caller_parked_by_transfer_hears_music(tmp_path, answer):
 def test_music_of_call_parked_by_transfer_stops_in_the_session_that_plays_it(tmp_path, ending):
     async def policy(request) -> None:
         if request.method == "INVITE" and not request.in_dialog:
-            anchor_request_media(request)
+            request.anchor_media()
         await parking_slots(request)
 
     call = Call(proxy := MediaProxy(tmp_path, with_registrar(policy)))
@@ -111,7 +110,7 @@ def test_music_of_call_parked_by_transfer_stops_in_the_session_that_plays_it(tmp
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
     async def policy(request) -> None:
-        anchor_request_media(request, record=True)
+        request.anchor_media(record=True)
         await parking_slots(request)
 
     proxy = MediaProxy(tmp_path, with_registrar(policy))
@@ -189,11 +188,10 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
     """No music plays if the transferor is still connected or the transferee is on hold."""
 
     async def policy(request) -> None:
-        call = request
         if request.method == "REFER":
-            call = await request.transfer(music="sip:moh@192.0.2.9", renegotiate=is_held)
-        if call is not None:
-            await anchored(call)
+            await request.transfer(music="sip:moh@192.0.2.9", renegotiate=is_held)
+        else:
+            await anchored(request)
 
     call = Call(proxy := MediaProxy(tmp_path, policy))
     proxy.world.worker.features[MediaAnchor].music_on_hold_path = "/music.wav"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.media.music_on_hold import start_music
@@ -234,7 +233,7 @@ def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
         if request.method == "REGISTER":
             request.save()
             return
-        assert anchor_request_media(request, callee_profile="srtp")
+        assert request.anchor_media(callee="srtp")
         for _ in range(2):
             await request.relay(request.lookup())
 
@@ -263,9 +262,9 @@ def test_relay_gets_body_modified_by_policy(tmp_path):
         if request.method == "REGISTER":
             request.save()
             return
-        assert anchor_request_media(request)
+        assert request.anchor_media()
         for port in (b"4002", b"4004"):
-            request.replace_body(request.message.body.replace(b"4000", port))
+            request.replace_body(request.received.body.replace(b"4000", port))
             await request.relay(request.lookup())
 
     call = Call(MediaProxy(tmp_path, policy))

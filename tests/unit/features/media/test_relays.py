@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import bencode_dumps
 from proxy.features.media.hooks import install_media_anchoring
@@ -118,13 +117,14 @@ def test_disabled_relay_gets_no_new_calls(tmp_path):
 @pytest.mark.parametrize("first", [0, 1])
 def test_transfer_target_gets_the_relay_of_the_transferred_call_unless_disabled(tmp_path, first, is_disabled):
     async def policy(request):
-        call = await request.transfer() if request.method == "REFER" else request
-        if call.method == "REGISTER":
-            call.save()
-        elif call.in_dialog:
-            call.relay()
-        elif call.anchor_media():
-            call.relay(call.lookup())
+        if request.method == "REFER":
+            await request.transfer()
+        elif request.method == "REGISTER":
+            request.save()
+        elif request.in_dialog:
+            request.relay()
+        elif request.anchor_media():
+            request.relay(request.lookup())
 
     proxy = MediaProxy(tmp_path, policy, relay_count=2)
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
@@ -256,7 +256,7 @@ def test_which_requests_can_anchor_media(tmp_path, method, in_dialog, relay_coun
             request.save()
             return
         if request.in_dialog == in_dialog:
-            results.append(anchor_request_media(request, relay_set=relay_count))
+            results.append(request.anchor_media(relay_set=relay_count))
         if request.in_dialog:
             request.relay()
         else:
@@ -277,7 +277,7 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
             return
         await request.relay(request.lookup())
         with pytest.raises(RuntimeError, match="before the first relay"):
-            anchor_request_media(request)
+            request.anchor_media()
 
     call = Call(MediaProxy(tmp_path, policy))
     call.send_invite()
@@ -334,7 +334,7 @@ def test_spiralled_call_is_anchored_only_once(tmp_path):
         if request.method == "REGISTER":
             request.save()
         else:
-            results.append(anchor_request_media(request))
+            results.append(request.anchor_media())
             request.relay(request.lookup())
 
     call = Call(MediaProxy(tmp_path, policy))

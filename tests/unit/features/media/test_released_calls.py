@@ -19,15 +19,16 @@ RECORDS = Path(__file__).parents[3] / "released/anchored-calls-1c34c2302.json"
 
 
 async def policy(request) -> None:
-    call = await request.transfer() if request.method == "REFER" else request
-    if call.method == "REGISTER":
-        call.save()
-    elif call.in_dialog:
-        call.relay()
-    elif call.anchor_media() and call.uri.user != b"701":
-        call.relay(call.lookup())
-    elif not await call.fetch("701"):
-        call.park("701")
+    if request.method == "REFER":
+        await request.transfer()
+    elif request.method == "REGISTER":
+        request.save()
+    elif request.in_dialog:
+        request.relay()
+    elif request.anchor_media() and request.uri.user != "701":
+        request.relay(request.lookup())
+    elif not await request.unpark("701"):
+        request.park("701")
 
 
 # Each set-up pauses for the upgrade, and then yields Alice's peer.

@@ -24,13 +24,14 @@ async def policy(request):
     if request.method == "REGISTER":
         request.save()
     elif request.method == "REFER":
-        if call := await request.transfer():
-            await call.relay(call.lookup())
+        await request.transfer()
+    elif request.is_transfer:
+        await request.relay(request.lookup())
     elif request.in_dialog:
         request.relay()
     else:
         request.create_dialog()
-        if b"4000" in request.message.body:
+        if b"4000" in request.body:
             request.anchor_media()
         request.relay(request.lookup())
 

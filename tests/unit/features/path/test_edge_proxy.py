@@ -16,7 +16,10 @@ from sipherd.testing.policy_kit import PolicyKit
 
 REGISTRAR = "192.0.2.50:5060"
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.add_path()
         await request.relay_to("pbx")

@@ -15,11 +15,13 @@ from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit, credentials
 
 POLICY = """
+import sipherd
 from pathlib import Path
-async def on_request(request):
+@sipherd.on_every_request
+async def route(request):
     if request.in_dialog:
         request.relay()
-    elif request.uri.user.startswith(b"*8"):
+    elif request.uri.user.startswith("*8"):
         if not await request.pick_up(request.uri.user[2:]):
             request.reply(404)
     else:

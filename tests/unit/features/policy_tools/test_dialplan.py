@@ -14,6 +14,7 @@ from proxy.features.policy_tools.dialplan import (
 )
 from proxy.limits.bounds import MAX_DIALPLAN_NUMBER_BYTES
 from sipherd.testing.policy_kit import PolicyKit
+from tests.support.policy_text import EVERY_REQUEST
 
 DEFAULT_COLUMNS = {"dpid": "1", "pr": "0", "match_op": "1"}
 ALNUM = string.ascii_letters + string.digits
@@ -141,8 +142,8 @@ def test_number_of_reported_bad_rows_is_limited():
 
 def test_translate_in_policy(tmp_path):
     (tmp_path / "policy.py").write_text(
-        "async def on_request(request):\n    found = request.translate(request.uri.user, 7)\n"
-        "    request.reply(200, b'%b %b' % found if found else 'none')\n"
+        f"{EVERY_REQUEST}    found = request.translate(request.uri.user, 7)\n"
+        "    request.reply(200, '%s %s' % found if found else 'none')\n"
     )
     kit = PolicyKit(tmp_path / "policy.py")
     kit.add_rule("^0([1-9].*)", r"+49\1", plan=7, attrs="de")

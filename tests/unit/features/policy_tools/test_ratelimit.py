@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
@@ -17,13 +17,13 @@ from proxy.shm import rate_limit_admin
 from tests.support.calls.world import World, address
 
 
-def world_of(directory: Path, ask: Callable[[Request], bool]) -> World:
+def world_of(directory: Path, ask: Callable[[sipherd.Request], bool]) -> World:
     """Return a node that replies 200 if `ask` lets the request pass, and 503 otherwise."""
 
-    async def on_request(request: Request) -> None:
+    async def route(request: sipherd.Request) -> None:
         request.reply(200 if ask(request) else 503)
 
-    return World(directory, policy=on_request)
+    return World(directory, policy=route)
 
 
 def statuses(world: World, count: int) -> list[int]:
@@ -36,7 +36,7 @@ def statuses(world: World, count: int) -> list[int]:
 
 
 def test_pipe_passes_requests_up_to_its_limit(tmp_path):
-    world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
+    world = world_of(tmp_path, lambda request: request.rate_limit("trunk", 2, "SBT"))
     assert statuses(world, 4) == [200, 200, 503, 503]
     assert world.counters.get(counter_ids.REQUESTS_OVER_RATE_LIMIT) == 2
     world.now += 10.0
@@ -45,7 +45,7 @@ def test_pipe_passes_requests_up_to_its_limit(tmp_path):
 
 
 def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
-    world, passed = world_of(tmp_path, lambda request: request.pipe("trunk", 1, "SECOND")), []
+    world, passed = world_of(tmp_path, lambda request: request.rate_limit("trunk", 1, "SECOND")), []
     for now in (1_000.1, 1_000.9, 1_001.9):
         world.now = now
         world.sync_clock()
@@ -58,13 +58,13 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
     [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_RATE_LIMIT_REQUEST_COUNT,), 1, 4)],
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
-    world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
+    world = world_of(tmp_path, lambda request: request.rate_limit("trunk", *own))
     world.declared_rate_limits["trunk"] = RateLimitPipeConfig(declared, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
-    world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
+    world = world_of(tmp_path, lambda request: request.rate_limit("trunk", algorithm="FEEDBACK"))
     world.declared_rate_limits["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 1) == [200]
     (pipe,) = rate_limit_admin.list_pipes(world.rate_limit_table, 0)
@@ -72,7 +72,7 @@ def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
 
 
 def test_pipe_counts_survive_worker_restart(tmp_path):
-    world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
+    world = world_of(tmp_path, lambda request: request.rate_limit("trunk", 2, "SBT"))
     assert statuses(world, 1) == [200]
     world.start_worker()
     assert statuses(world, 2) == [200, 503]
@@ -81,16 +81,16 @@ def test_pipe_counts_survive_worker_restart(tmp_path):
 @pytest.mark.parametrize(
     ("ask", "expected"),
     [
-        (lambda request: request.pipe("new"), "not declared"),
-        (lambda request: request.pipe("new", -1), "limit must be"),
-        (lambda request: request.pipe("new", 2**31), "limit must be"),
-        (lambda request: request.pipe("new", 1, "LEAKY"), "unknown algorithm LEAKY"),
+        (lambda request: request.rate_limit("new"), "not declared"),
+        (lambda request: request.rate_limit("new", -1), "limit must be"),
+        (lambda request: request.rate_limit("new", 2**31), "limit must be"),
+        (lambda request: request.rate_limit("new", 1, "LEAKY"), "unknown algorithm LEAKY"),
     ],
 )
 def test_invalid_pipe_call_yields_500(ask, expected, tmp_path):
     errors: list[str] = []
 
-    def checked_call(request: Request) -> bool:
+    def checked_call(request: sipherd.Request) -> bool:
         try:
             return ask(request)
         except ValueError as error:
@@ -106,12 +106,12 @@ def test_invalid_pipe_call_yields_500(ask, expected, tmp_path):
 
 def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
     names = (f"caller:{name}\x00" + "x" * 5_000 for name in "\udcff\udcfe\udcff")
-    world = world_of(tmp_path, lambda request: request.pipe(next(names), 1, "SBT"))
+    world = world_of(tmp_path, lambda request: request.rate_limit(next(names), 1, "SBT"))
     assert statuses(world, 3) == [200, 200, 503]
 
 
 def test_full_pipe_table_rejects_and_is_counted(tmp_path):
-    world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
+    world = world_of(tmp_path, lambda request: request.rate_limit("new", 5, "SBT"))
     for number in range(world.rate_limit_table.capacity):
         assert rate_limit_admin.create_configured_rate_limiter(
             world.rate_limit_table, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0

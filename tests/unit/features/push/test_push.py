@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.server import PolicyBackgroundTask
 from proxy.core.local_names import ServerIdentity
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.push.wake_up import PushNotifier, caller_id_for_push_notification
@@ -19,7 +18,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from sipherd.testing.fake_worker import address
 from sipherd.testing.policy_kit import FakeWebServers
-from tests.support.calls.bench import forwarding_state_of, request
+from tests.support.calls.bench import forwarding_state_of, request, server_of
 from tests.support.calls.world import World
 from tests.support.features.push_phones import TOKEN, Phones, statuses
 
@@ -71,11 +70,14 @@ def test_disconnected_phone_gets_push_and_rings_after_register(phones):
 
 
 FOR_EACH = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         return request.save()
     phones = request.lookup()
-    request.add_header("Alert-Info", "<bell>", phones[0])
+    phones[0].add_header("Alert-Info", "<bell>")
     request.relay(phones)
 """
 
@@ -445,8 +447,8 @@ def test_caller_gets_100_promptly_while_waiting_for_push(phones):
 def test_server_lookup_includes_disconnected_phone_with_push_token(phones, token):
     phones.register(token=token)
     phones.sleep()
-    targets = PolicyBackgroundTask(phones.kit.world.worker).lookup("sip:bob@example.com")
-    assert len([target for target in targets if b":5062" in target.uri]) == bool(token)
+    targets = server_of(phones.kit.world).lookup("sip:bob@example.com")
+    assert len([target for target in targets if target.uri.port == 5062]) == bool(token)
 
 
 def test_full_stored_request_table_yields_480(phones, monkeypatch):

@@ -15,14 +15,18 @@ from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import with_policy
 from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.features.media_call import Call
+from tests.support.policy_text import EVERY_REQUEST
 
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if not request.is_for_us:
         request.reply(403)
         return
     request.record_route()
-    request.add_header("X-Called", request.uri.user)
+    request.headers.add("X-Called", request.uri.user, below_added=True)
     number = request.uri.user
     if number.isdigit():
         if request.gateway is None and await request.authorize():
@@ -30,8 +34,8 @@ async def on_request(request):
         else:
             request.reply(403, "Not at our expense")
         return
-    outcome = await request.follow(await request.relay(request.lookup(), timeout=20))
-    if outcome.status in (403, 480, 486) and number != b"dave":
+    outcome = await request.follow_redirect(await request.relay(request.lookup(), timeout=20))
+    if outcome.status in (403, 480, 486) and number != "dave":
         request.relay(request.lookup("sip:voicemail@example.com"))
 """
 EXAMPLES = Path(__file__).parents[4] / "conf" / "examples"
@@ -141,9 +145,9 @@ def test_redirect_rejected_by_policy_is_not_followed(kit):
 
 def test_forwarding_user_is_same_tenant_only_in_own_domain(tmp_path):
     (tmp_path / "routing.py").write_text(
-        "async def on_request(request):\n    request.log('asked', own=request.is_from_colleague)\n"
+        f"{EVERY_REQUEST}    request.log('asked', own=request.is_same_domain)\n"
         "    if phones := request.lookup():\n"
-        "        await request.follow(await request.relay(phones))\n"
+        "        await request.follow_redirect(await request.relay(phones))\n"
     )
     domains = ["example.com", "example.net"]
     for domain in domains:
@@ -156,10 +160,10 @@ def test_forwarding_user_is_same_tenant_only_in_own_domain(tmp_path):
 
 def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
     (tmp_path / "routing.py").write_text(
-        "async def on_request(request):\n    if not request.is_for_us:\n"
+        f"{EVERY_REQUEST}    if not request.is_for_us:\n"
         "        return request.uri.user.isdigit() and request.reply(int(request.uri.user))\n"
         "    for _ in range(3):\n"
-        "        outcome = await request.follow(await request.relay(request.lookup()))\n"
+        "        outcome = await request.follow_redirect(await request.relay(request.lookup()))\n"
         "        request.values.setdefault('heard', []).append(outcome.status)\n"
         "    request.reply(299, str(request.values['heard']))\n"
     )
@@ -172,7 +176,10 @@ def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
 
 
 BILLING_POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     request.record_route()
     payer = request.transferred_by and request.transferred_by.aor
     if request.uri.user.isdigit():
@@ -180,7 +187,7 @@ async def on_request(request):
         return request.reply(403)
     outcome = await request.relay(request.lookup())
     if {follows} or not payer:
-        await request.follow(outcome)
+        await request.follow_redirect(outcome)
     if {goes_on} and payer:
         request.relay(request.lookup("sip:voicemail@example.com"))
 """
@@ -201,7 +208,7 @@ def forwarded_twice(directory: Path, follows: bool, goes_on: bool) -> tuple[Poli
 @pytest.mark.parametrize("follows", [True, False])
 def test_second_forward_is_billed_to_second_user(tmp_path, follows):
     kit, sent = forwarded_twice(tmp_path, follows, goes_on=False)
-    assert [fields["payer"] for *_, fields in kit.world.log.events] == [b"carol@example.com"]
+    assert [fields["payer"] for *_, fields in kit.world.log.events] == ["carol@example.com"]
     assert sent[-1].message.status == 480
 
 
@@ -222,9 +229,9 @@ def test_forwarding_loop_is_not_followed(kit):
 def test_redirect_from_unregistered_target_is_not_followed(tmp_path):
     """There would be no account to bill."""
     (tmp_path / "routing.py").write_text(
-        "from proxy.registrar.lookup import target_for\nasync def on_request(request):\n"
-        "    outcome = await request.relay([target_for('sip:1@192.0.2.9')])\n"
-        "    await request.follow(outcome)\n"
+        f"{EVERY_REQUEST}"
+        "    outcome = await request.relay('sip:1@192.0.2.9')\n"
+        "    await request.follow_redirect(outcome)\n"
     )
     kit = PolicyKit(tmp_path / "routing.py")
     sent = redirect_with_302(kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>")
@@ -262,13 +269,16 @@ def test_redirect_contact_with_highest_q_is_followed(kit, lower_q, more):
 
 
 LOGGING_POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     request.record_route()
     row = request.check_source_address(1) is not None
     told = {"row": row, "media": request.anchor_media(), "payer": request.transferred_by}
     request.log("asked", group=request.source_group, **told)
     if request.is_for_us:
-        outcome = await request.follow(await request.relay(request.lookup()), at_most=2)
+        outcome = await request.follow_redirect(await request.relay(request.lookup()), max_redirects=2)
         request.log("over", status=outcome.status, payer=request.transferred_by)
 """
 
@@ -285,26 +295,29 @@ def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
         sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
     assert [line.partition("'INVITE', ")[2] for line in kit.log] == [
         "'group': 1, 'row': True, 'media': False, 'payer': None}",
-        "'group': -1, 'row': False, 'media': False, 'payer': User(b'bob@example.com')}",
-        "'group': -1, 'row': False, 'media': False, 'payer': User(b'carol@example.com')}",
-        "'status': 480, 'payer': User(b'carol@example.com')}",
-        "'status': 480, 'payer': User(b'bob@example.com')}",
+        "'group': None, 'row': False, 'media': False, 'payer': 'bob@example.com'}",
+        "'group': None, 'row': False, 'media': False, 'payer': 'carol@example.com'}",
+        "'status': 480, 'payer': 'carol@example.com'}",
+        "'status': 480, 'payer': 'bob@example.com'}",
         "'status': 480, 'payer': None}",
     ]
 
 
 RENAMING = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     request.record_route()
     if request.in_dialog:
         request.relay()
     elif request.transferred_by:
         request.change_from(user="4930")
         request.replace_body("for the carrier", "text/plain")
-        await request.relay() if request.uri.user == b"busy" else request.reply(403)
+        await request.relay() if request.uri.user == "busy" else request.reply(403)
     else:
-        request.change_to("Bob")
-        await request.follow(await request.relay(request.lookup()))
+        request.change_to(name="Bob")
+        await request.follow_redirect(await request.relay(request.lookup()))
         request.relay(request.lookup("sip:voicemail@example.com"))
 """
 
@@ -335,7 +348,7 @@ def test_media_relay_gets_original_offer_after_failed_redirect(tmp_path):
             await request.relay()
         else:
             request.anchor_media()
-            await request.follow(await request.relay(request.lookup()))
+            await request.follow_redirect(await request.relay(request.lookup()))
             request.relay(request.lookup("sip:voicemail@example.com"))
 
     call = Call(MediaProxy(tmp_path, policy))
@@ -349,9 +362,9 @@ def test_media_relay_gets_original_offer_after_failed_redirect(tmp_path):
 SECOND = """
 if request.transferred_by:
     user = request.transferred_by
-    return request.log("asked", uri=request.uri.raw, user=user.aor, realm=user.realm)
-await request.relay([target_for("sip:192.0.2.9")])
-await request.follow(await request.relay(request.lookup()))
+    return request.log("asked", uri=request.uri, user=user.aor, realm=user.realm)
+await request.relay("sip:192.0.2.9")
+await request.follow_redirect(await request.relay(request.lookup()))
 """
 
 
@@ -365,7 +378,7 @@ def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact
     invite = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.100")[-1], 603)[-1]
     assert redirect_with_302(kit, invite, contact)[-1].message.status == 603
     logged = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
-    assert logged == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * is_followed
+    assert logged == [["sip:carol@example.com", "bob@example.com", "example.com"]] * is_followed
 
 
 def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path):
@@ -373,7 +386,7 @@ def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path)
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     invite = kit.answer(kit.request("INVITE", "sip:bob@other.example")[-1], 486)[-1]
     redirect_with_302(kit, invite, "<sip:carol@example.com>")
-    assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@example.com"]
+    assert [fields["user"] for *_, fields in kit.world.log.events] == ["bob@example.com"]
 
 
 def test_suspended_user_cannot_forward_a_call(kit):
@@ -424,7 +437,7 @@ def test_redirect_to_an_emergency_number_is_refused(kit, target):
 
 
 def test_emergency_centre_may_redirect_to_another_emergency_number(tmp_path):
-    kit = with_policy(tmp_path, "await request.follow(await request.relay(request.lookup()))")
+    kit = with_policy(tmp_path, "await request.follow_redirect(await request.relay(request.lookup()))")
     for number, host in (("112", 2), ("911", 3)):
         kit.register(f"sip:{number}@example.com", f"sip:{number}@192.0.2.{host}")
     invite = kit.request("INVITE", "sip:112@example.com")[-1]
@@ -434,11 +447,11 @@ def test_emergency_centre_may_redirect_to_another_emergency_number(tmp_path):
 def test_failed_redirect_leaves_the_profiles_that_it_has_joined(tmp_path):
     steps = """
 if request.transferred_by:
-    request.join_profile("caller", "bob", 1)
-    return await request.relay([target_for("sip:192.0.2.9")])
-request.join_profile("caller", "alice", 1)
-await request.follow(await request.relay(request.lookup()))
-request.relay([target_for("sip:192.0.2.20")])
+    request.join_profile("caller", "bob", limit=1)
+    return await request.relay("sip:192.0.2.9")
+request.join_profile("caller", "alice", limit=1)
+await request.follow_redirect(await request.relay(request.lookup()))
+request.relay("sip:192.0.2.20")
 """
     kit = with_policy(tmp_path, steps, profiles=["caller"])
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")

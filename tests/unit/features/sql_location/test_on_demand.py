@@ -7,8 +7,8 @@ from pathlib import Path
 import orjson
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Request
 from proxy.core.async_operations import AsyncOperation
 from proxy.features.sql_location.on_demand import OnDemandBindingLoader
 from proxy.registrar.binding import Binding
@@ -22,10 +22,10 @@ from workers.runtime.storage_client import StorageResult
 ALICE = address("192.0.2.1:5060")
 
 
-async def policy(request: Request) -> None:
+async def policy(request: sipherd.Request) -> None:
     if request.method == "REGISTER":
         request.save()
-    elif phones := request.lookup("sip:bob@example.com" if request.uri.user == b"sales" else None):
+    elif phones := request.lookup("sip:bob@example.com" if request.uri.user == "sales" else None):
         await request.relay(phones)
     else:
         request.reply(404)

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
+import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
 from tests.support.calls.policies import no_response
-from tests.support.calls.world import Sent, World, address
+from tests.support.calls.world import Policy, Sent, World, address
 from workers.runtime.storage_client import StorageResult
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
@@ -76,7 +76,7 @@ def test_register_gets_503_without_database(node, result):
 def test_full_worker_sends_no_storage_query(tmp_path):
     seen = []
 
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         seen.append(request.method)
         request.save()
 
@@ -148,7 +148,7 @@ def test_full_location_table_is_counted_but_not_an_error(node):
 
 
 def test_malformed_request_uri_still_reaches_policy(tmp_path):
-    async def policy(request: Request) -> None:
+    async def policy(request: sipherd.Request) -> None:
         request.reply(404)
 
     node = Node(tmp_path, policy)

@@ -24,6 +24,7 @@ from tests.support.features.stir_shaken import (
     claims_of,
     identities,
 )
+from tests.support.policy_text import EVERY_REQUEST
 
 ATTEST = 'results.append(request.attest("A"))'
 FORWARD = f'request.change_uri(user="+{MOBILE}")\n{ATTEST}'
@@ -86,7 +87,7 @@ def test_asserted_identity_has_priority_over_from(tmp_path):
     [
         (f'request.change_from(user="+{OFFICE}")', (OFFICE, CALLEE)),
         (f'request.change_to(user="+{OFFICE}")', (CALLER, OFFICE)),
-        (f'request.add_header("P-Asserted-Identity", "<tel:+{OFFICE}>")', (OFFICE, CALLEE)),
+        (f'request.headers.add("P-Asserted-Identity", "<tel:+{OFFICE}>")', (OFFICE, CALLEE)),
     ],
 )
 def test_numbers_are_those_after_the_changes_of_the_policy(tmp_path, change, numbers, order):
@@ -119,7 +120,7 @@ def test_second_attest_replaces_the_first_and_existing_date_is_kept(tmp_path):
 
 
 def test_identity_removed_by_the_policy_stays_removed(tmp_path):
-    invite = Provider(tmp_path, f'{ATTEST}\nrequest.remove_header("Identity")').call()
+    invite = Provider(tmp_path, f'{ATTEST}\ndel request.headers["Identity"]').call()
     assert identities(invite) == []
 
 
@@ -188,7 +189,7 @@ def test_call_with_a_replaced_calling_number_is_signed_as_a_new_call(tmp_path):
 def test_call_redirected_by_a_phone_gets_a_div_passport(tmp_path, is_signed):
     steps = """
     if contacts := request.lookup():
-        await request.follow(await request.relay(contacts))
+        await request.follow_redirect(await request.relay(contacts))
     else:
         request.attest("C")
         await request.relay_to("carriers")
@@ -208,14 +209,14 @@ def test_call_redirected_by_a_phone_gets_a_div_passport(tmp_path, is_signed):
 @pytest.mark.parametrize("media", ["", '[media]\nrtpengine = ["192.0.2.200:2223"]\n'])
 def test_cdr_has_attestation_and_origid(tmp_path, first, media):
     anchor = "request.anchor_media()\n" if media else ""
-    steps = f'{first}request.attest("B")\n{anchor}request.relay()\ndialogs.append(request.dialog)'
+    steps = f'{first}request.attest("B")\n{anchor}request.relay()\ndialogs.append(world.worker.running_policy.dialog)'
     provider = Provider(tmp_path, steps, media)
     origid = claims_of(identities(provider.call())[0])["origid"]
     assert provider.cdr() == {"attest": "B", "origid": origid, "verstat": ""}
 
 
 def test_cdr_of_a_call_without_stir_has_no_such_fields(tmp_path):
-    provider = Provider(tmp_path, "request.relay()\ndialogs.append(request.dialog)")
+    provider = Provider(tmp_path, "request.relay()\ndialogs.append(world.worker.running_policy.dialog)")
     provider.call()
     assert provider.cdr() == {}
 
@@ -231,7 +232,7 @@ def test_cdr_of_a_call_without_stir_has_no_such_fields(tmp_path):
     ],
 )
 def test_wrong_use_is_a_policy_error(tmp_path, step, error):
-    (tmp_path / "policy.py").write_text(f"async def on_request(request):\n    {step}\n")
+    (tmp_path / "policy.py").write_text(f"{EVERY_REQUEST}    {step}\n")
     kit = PolicyKit(tmp_path / "policy.py")
     assert kit.request("INVITE", "sip:1@example.com")[-1].message.status == 500
     assert error in kit.log[0]

@@ -246,7 +246,7 @@ def test_cached_credential_expires(tmp_path):
 
 
 def test_cdr_has_the_verdict(tmp_path):
-    provider = Provider(tmp_path, f"{VERIFY}\nrequest.relay()\ndialogs.append(request.dialog)")
+    provider = Provider(tmp_path, f"{VERIFY}\nrequest.relay()\ndialogs.append(world.worker.running_policy.dialog)")
     provider.call(VALID)
     assert provider.cdr() == {"attest": "A", "origid": ORIGID, "verstat": "TN-Validation-Passed"}
     provider.call(provider.shaken(OUR_SIGNER))
@@ -318,7 +318,7 @@ def test_emergency_passport_verifies_only_for_emergency_calls(provider, dest, ur
 
 
 @pytest.mark.parametrize("level", "ABC")
-@pytest.mark.parametrize("change", [f'user="0{CALLER[1:]}"', f'uri="tel:+{CALLER}"', 'display="A"', f'user="{OFFICE}"'])
+@pytest.mark.parametrize("change", [f'user="0{CALLER[1:]}"', f'uri="tel:+{CALLER}"', 'name="A"', f'user="{OFFICE}"'])
 def test_verstat_follows_the_verified_number_and_passes_only_level_a(tmp_path, level, change):
     provider = Provider(tmp_path, f"{VERIFY}\nrequest.change_from({change})")
     sender = provider.call(provider.shaken(attest=level), caller=f"sip:+{CALLER}@a.example;user=phone").header("From")
@@ -326,7 +326,7 @@ def test_verstat_follows_the_verified_number_and_passes_only_level_a(tmp_path, l
     assert re.findall(r";verstat=[\w-]+", sender) == [expected]
 
 
-@pytest.mark.parametrize("mode", ["", "request.hide()"])
+@pytest.mark.parametrize("mode", ["", "request.hide_topology()"])
 @pytest.mark.parametrize("is_signed_here", [False, True])
 @pytest.mark.parametrize("withheld_by", ["caller", "policy"])
 def test_phone_gets_verstat_but_no_withheld_number(tmp_path, mode, is_signed_here, withheld_by):

@@ -22,12 +22,11 @@ from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.bench import forwarding_state_of, request
 
 POLICY = '''"""A time limit for phones, another way for those who are busy."""
+import sipherd
 
-from proxy.routing.request import Request
-
-
-async def on_request(request: Request) -> None:
-    if request.uri.user == b"desk":
+@sipherd.on_every_request
+async def route(request: sipherd.Request) -> None:
+    if request.uri.user == "desk":
         request.relay(request.lookup(), timeout=20)
         return
     outcome = await request.relay(request.lookup(), timeout=20)

@@ -16,13 +16,13 @@ from tests.support.features.toll_fraud_agents import (
     PBX,
     PREMIUM,
     RESIDENTIAL_POLICY,
-    ROOT,
     TRUSTED,
     Agent,
     Call,
     Site,
     tutorial_policy,
 )
+from tests.support.policy_text import EVERY_REQUEST
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
 RELAYING_POLICY = f'{DEFAULT_POLICY}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
@@ -34,7 +34,6 @@ POLICIES = {
     "relay": RELAYING_POLICY,
     "b2bua": HIDING_DEFAULT_POLICY,
 }
-POLICIES["first API"] = (ROOT / "tests/released/policies/routing.py").read_text()
 
 
 @pytest.fixture
@@ -149,7 +148,7 @@ def test_owner_of_the_redirecting_binding_pays(site):
 
 
 def test_call_from_a_trusted_address_is_billed_to_it(tmp_path):
-    policy = 'async def on_request(request):\n    if request.method == "REGISTER":\n'
+    policy = f'{EVERY_REQUEST}    if request.method == "REGISTER":\n'
     site = Site(tmp_path, policy + '        return request.save()\n    await request.relay_to("carriers")')
     Agent(site, TRUSTED).dial(LANDLINE)
     assert site.billed(LANDLINE) == [TRUSTED]

@@ -17,11 +17,14 @@ from sipherd.testing.policy_kit import CALLER, PolicyKit, credentials
 
 CARRIERS = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REFER":
-        call = await request.transfer()
-        if call:
-            call.relay()
+        await request.transfer()
+    elif request.is_transfer:
+        request.relay()
     elif request.in_dialog:
         request.relay()
     elif await request.authorize():
@@ -30,7 +33,7 @@ async def on_request(request):
 """
 
 
-@pytest.mark.parametrize("hides", ["hide()", "hide(user=True)", "stand_between()"])
+@pytest.mark.parametrize("hides", ["hide_topology()", "hide_topology(keep_user=True)", "b2bua()"])
 def test_transferor_authenticates_in_topology_hidden_call(tmp_path: Path, hides: str) -> None:
     script = tmp_path / "routing.py"
     script.write_text(POLICY.format(hides))

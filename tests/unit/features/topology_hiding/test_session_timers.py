@@ -282,7 +282,7 @@ def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
         if call.in_dialog and call.method == "INVITE":
             await call.relay()
             await call.relay()
-            call.reply(200, headers=b"Contact: <sip:own@192.0.2.100>\r\n")
+            call.reply(200, headers={"Contact": "<sip:own@192.0.2.100>"})
         else:
             await b2bua(call)
 
@@ -325,7 +325,7 @@ def test_transferred_callee_keeps_its_own_session_expires(tmp_path):
 
 def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
     async def policy(call) -> None:
-        call.hide(call_id=call.uri.user == b"bob")
+        call.hide_topology(call_id=call.uri.user == "bob")
         await relay_all(call)
 
     flow, settings = Flow(tmp_path), DialogSettings(enabled=True, capacity=16)

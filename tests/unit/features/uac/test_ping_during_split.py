@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.layout import LEG_FLAG_GATEWAY
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.rules import DialogTrackingSettings
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING, SharedClusterState
 from tests.support.calls.bench import records
 from tests.support.calls.flow import Flow
@@ -19,7 +20,7 @@ from tests.support.cluster.peer_states import set_peer_state
 from workers.settings.storage import DialogSettings
 
 
-async def pinging_policy(request: Request) -> None:
+async def pinging_policy(request: sipherd.Request) -> None:
     if not request.in_dialog:
         request.create_dialog("p")
     request.relay()
@@ -31,6 +32,7 @@ def answered_call(directory: Path, peer_state: int) -> Flow:
     set_peer_state(page, peer_state)
     flow._world = World(directory, pinging_policy, dialogs=settings, cluster=page)
     flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(replicated=True)
+    flow.world.worker.features[CallTracker].forks.stores_sdp = False  # or both parties would have to respond 481
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200"])
     return flow

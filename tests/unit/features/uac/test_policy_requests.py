@@ -17,18 +17,22 @@ from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World, address
+from tests.support.policy_text import EVERY_REQUEST
 
-HEAD = "from proxy.routing.server import every\n"
+HEAD = "import sipherd\n"
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
         return
     answer = await request.send_request(
-        "MESSAGE", request.uri.raw, caller="sip:desk@example.com", body="Grüße", timeout=5
+        "MESSAGE", request.uri, from_uri="sip:desk@example.com", body="Grüße", timeout=5
     )
-    said = answer.response.reason if answer.response else b""
-    request.reply(200, f"{answer.status} {said.decode()}".strip())
+    said = answer.response.reason if answer.response else ""
+    request.reply(200, f"{answer.status} {said}".strip())
 """
 
 
@@ -59,7 +63,7 @@ def test_request_to_user_is_sent_to_all_contacts(tmp_path):
 
 @pytest.mark.parametrize("name", ["Content-Type", "content-type", "c"])
 def test_content_type_is_not_duplicated(tmp_path, name):
-    text = POLICY.replace("timeout=5", f"timeout=5, headers='{name}: a/b\\r\\n'")
+    text = POLICY.replace("timeout=5", f"timeout=5, headers={{'{name}': 'a/b'}}")
     kit = harness(tmp_path, text)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
@@ -131,14 +135,14 @@ def test_unreachable_contact_does_not_override_real_response(tmp_path):
 
 
 def test_sips_request_is_not_sent_over_insecure_transport(tmp_path):
-    kit = harness(tmp_path, POLICY.replace("request.uri.raw", "'sips:bob@example.com'"))
+    kit = harness(tmp_path, POLICY.replace("request.uri,", "'sips:bob@example.com',"))
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     assert [datagram.line for datagram in kit.request("OPTIONS", "sip:example.com")] == ["200 480"]
 
 
 def test_two_identical_calls_send_two_distinct_requests(tmp_path):
     text = "    for _ in (1, 2):\n        request.send_request('MESSAGE', 'sip:a@192.0.2.9')\n"
-    sent = harness(tmp_path, f"async def on_request(request):\n{text}").request("OPTIONS", "sip:x@y")
+    sent = harness(tmp_path, f"{EVERY_REQUEST}{text}").request("OPTIONS", "sip:x@y")
     requests = [datagram.message for datagram in sent if datagram.message.is_request]
     names = [(request.call_id, request.branch, request.from_tag) for request in requests]
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
@@ -228,11 +232,14 @@ def test_periodic_task_can_send_requests(tmp_path):
     kit = harness(
         tmp_path,
         """
-@every(60)
-async def refresh(server):
-    server.send_request("NOTIFY", "sip:bob@example.com", headers="Event: check-sync\\r\\n")
+import sipherd
 
-async def on_request(request):
+@sipherd.every(60)
+async def refresh(server):
+    server.send_request("NOTIFY", "sip:bob@example.com", headers={"Event": "check-sync"})
+
+@sipherd.on_every_request
+async def route(request):
     request.reply(404)
 """,
     )
@@ -251,20 +258,18 @@ async def on_request(request):
     ("arguments", "status"),
     [
         ("'MESSAGE', 'sip:a@example.com', headers='Subject: x'", 500),
-        ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
-        ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
-        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}", 500),
-        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}", 299),
-        ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
-        ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 400),
-        ("'MESSAGE', 'sip:a@b;x=y z'", 400),
+        ("'MESSAGE', 'sip:a@example.com', headers={'X': '1\\r\\nSubject: x'}", 500),
+        ("'MESSAGE', 'sip:a@example.com', headers={'X': '1', 'to': 'x'}", 500),
+        (f"'MESSAGE', 'sip:a@a', headers={{'X': '1'}}, body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 5}", 500),
+        (f"'MESSAGE', 'sip:a@a', headers={{'X': '1'}}, body='x' * {MAX_POLICY_GENERATED_REQUEST_BYTES - 6}", 299),
+        ("'MESSAGE', 'sip:a@example.com', from_uri='tel:1'", 400),
+        ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 500),
+        ("'MESSAGE', 'sip:a@b;x=y z'", 500),
         ("'MESSAGE', 'tel:1'", 400),
     ],
 )
 def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status):
-    kit = harness(
-        tmp_path, f"async def on_request(request):\n    request.send_request({arguments})\n    request.reply(299)\n"
-    )
+    kit = harness(tmp_path, f"{EVERY_REQUEST}    request.send_request({arguments})\n    request.reply(299)\n")
     (response,) = kit.request("OPTIONS", "sip:bob@example.com")
     assert response.message.status == status
 
@@ -303,6 +308,6 @@ def test_full_worker_fails_generated_request_with_503(tmp_path):
 
 
 def test_two_simultaneous_periodic_tasks_use_distinct_call_ids(tmp_path):
-    work = "@every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
-    kit = harness(tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass")
+    work = "@sipherd.every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
+    kit = harness(tmp_path, f"{work.format('one')}{work.format('two')}{EVERY_REQUEST}    pass")
     assert len({datagram.message.call_id for datagram in kit.advance(1)}) == 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.api.request import Request
+import sipherd
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.billing.last_seen import store_last_seen
 from proxy.dialog.billing.outage import Outage
@@ -16,7 +16,7 @@ from tests.support.calls.world import World
 from workers.settings.storage import DialogSettings
 
 
-async def tracking_policy(request: Request) -> None:
+async def tracking_policy(request: sipherd.Request) -> None:
     if not request.in_dialog:
         request.create_dialog("B", timeout=100)
     request.relay()

@@ -15,6 +15,7 @@ from sipherd.cluster_admin.file_sets import take_snapshot
 from sipherd.cluster_admin.node_files import Change
 from sipherd.cluster_admin.staged_check import check_files
 from sipherd.cluster_admin.versions import FileEntry
+from tests.support.policy_text import EVERY_REQUEST
 
 pytestmark = pytest.mark.slow
 
@@ -170,7 +171,7 @@ def test_check_sees_the_files_as_they_will_be(cluster, tmp_path, directory, modu
     target.mkdir(exist_ok=True)
     cluster.nodes[1].edit("sipherd.toml", '"routing.py"', f'"{target}/routing.py"')
     names = ["sipherd.toml", *(x if target == source else f"{target}/{x}" for x in ("routing.py", "limits.py"))]
-    (target / "routing.py").write_text("import limits\nasync def on_request(request):\n    request.reply(404)\n")
+    (target / "routing.py").write_text(f"import limits\n{EVERY_REQUEST}    request.reply(404)\n")
     (target / "limits.py").write_text(module) if module else None
     new = take_snapshot(source, names)
     (target / "limits.py").write_text("LIMIT = 0"), (target / "routing.py").write_text("not Python")

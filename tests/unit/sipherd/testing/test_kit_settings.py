@@ -15,6 +15,7 @@ from proxy.sip.address import parse_address
 from proxy.sip.sdp import extract_sdp
 from sipherd.testing import PolicyKit
 from sipherd.testing.policy_kit import as_datagram, credentials
+from tests.support.policy_text import EVERY_REQUEST
 
 EXAMPLES = Path(__file__).resolve().parents[4] / "conf" / "examples"
 SETTINGS = """
@@ -36,14 +37,17 @@ max_expires = 600
 default_expires = 300
 """
 POLICY = """
-async def on_request(request):
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
     if request.method == "REGISTER":
         request.save()
     else:
         request.anchor_media()
         request.relay(request.lookup())
 """
-TO_ROUTES = "async def on_request(request):\n    await request.relay_to(request.routes())\n"
+TO_ROUTES = f"{EVERY_REQUEST}    await request.relay_to(request.routes())\n"
 CALL = """
     INVITE sip:bob@office.example SIP/2.0
     Via: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK1
@@ -99,7 +103,7 @@ def test_configured_addresses_domains_and_timeouts_apply(kit):
 @pytest.mark.parametrize("algorithm", ["MD5", "MD5-sess", "SHA-256", "SHA-512-256-sess"])
 @pytest.mark.parametrize("qop", ["auth,auth-int", "auth-int"])
 def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
-    policy = "async def on_request(request):\n    if await request.authorize(): request.reply(202)\n"
+    policy = f"{EVERY_REQUEST}    if await request.authorize(): request.reply(202)\n"
     more = f'[auth]\nenabled = true\nrealm = "ours"\nalgorithms = ["{algorithm}"]\nqop = "{qop}"\n'
     harness = kit(more, policy, users={"alice": "secret"})
     caller = "sip:alice@office.example"
@@ -116,9 +120,7 @@ def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
 
 
 def test_tcp_call_is_relayed_to_tcp_gateway(kit):
-    policy = (
-        "async def on_request(request):\n    request.log(request.transport)\n    await request.relay_to('carriers')\n"
-    )
+    policy = f"{EVERY_REQUEST}    request.log(request.transport)\n    await request.relay_to('carriers')\n"
     more = '[gateways.carriers.members]\nnorth = { uri = "sip:north.example;transport=tcp" }\n'
     harness = kit(more, policy, names={"north.example": ["192.0.2.50:5060"]})
     trying, invite = harness.request("INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp")
@@ -133,7 +135,7 @@ def test_tcp_call_is_relayed_to_tcp_gateway(kit):
 
 
 def test_database_gateway_sets_are_supplied_as_argument(kit):
-    policy = "async def on_request(request):\n    await request.relay_to('lb:1')\n"
+    policy = f"{EVERY_REQUEST}    await request.relay_to('lb:1')\n"
     more = '[storage]\nurls = ["sqlite:///x.db"]\n[gateways.lb]\ntable = "load_balancer"\n'
     harness = kit(more, policy, gateways={"lb:1": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
     assert str(harness.request("INVITE", "sip:1@office.example")[-1]).startswith("192.0.2.50:5060")
@@ -141,8 +143,8 @@ def test_database_gateway_sets_are_supplied_as_argument(kit):
 
 def test_pipes_and_profiles_use_configured_names_and_limits(kit):
     policy = (
-        "async def on_request(request):\n"
-        "    if not request.pipe('new'): request.reply(503)\n"
+        f"{EVERY_REQUEST}"
+        "    if not request.rate_limit('new'): request.reply(503)\n"
         "    elif not request.join_profile('caller', 'a', limit=2): request.reply(486)\n"
         "    elif request.join_profile('all'): request.relay(request.lookup())\n"
     )
@@ -207,7 +209,7 @@ def test_call_to_push_binding_sends_push_notification(kit):
 
 def test_tables_bans_and_sql_have_real_server_limits(kit):
     policy = (
-        "async def on_request(request):\n"
+        f"{EVERY_REQUEST}"
         "    rows = await request.sql_query(ROWS, n=int(request.uri.user))\n"
         "    request.reply(299, f\"{len(rows.rows)} {request.table('seen').increment('a')}\")\n"
         "    request.ban('192.0.2.9', 7.5)\n"
@@ -242,7 +244,7 @@ def test_kit_registers_contacts_and_reports_misuse(kit):
 
 def policy_replying(expression: str, before: str = "pass") -> str:
     """Return a policy whose reason phrase is the value of the expression `expression`."""
-    return f"async def on_request(request):\n    {before}\n    request.reply(299, str({expression}))\n"
+    return f"{EVERY_REQUEST}    {before}\n    request.reply(299, str({expression}))\n"
 
 
 def reason_phrase(kit: PolicyKit, user: str = "bob", **more) -> str:
@@ -289,7 +291,7 @@ def test_kit_supports_many_large_gateways(kit):
 
 
 def test_kit_acts_as_compliant_caller_and_callee(kit):
-    policy = "async def on_request(request):\n    request.log(request.method)\n"
+    policy = f"{EVERY_REQUEST}    request.log(request.method)\n"
     policy += "    request.record_route()\n    request.relay(request.lookup() or None)\n"
     harness = kit("", policy, listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
     harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
@@ -362,7 +364,7 @@ def test_kit_sends_credentials_only_when_challenged_on_same_listener(kit):
     options = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
     (response,) = kit("", policy, **two).request("MESSAGE", "sip:office.example", **options)
     assert (response.message.status, response.listener) == (407, 1)
-    harness = kit("", "async def on_request(request):\n    request.reply(407, 'No')\n", **two)
+    harness = kit("", f"{EVERY_REQUEST}    request.reply(407, 'No')\n", **two)
     assert reason_phrase(harness, **options) == "No"
 
 
@@ -376,16 +378,16 @@ def test_policy_sees_addresses_bans_and_database_of_kit(kit):
 
 
 def test_periodic_tasks_run_as_on_active_node(kit):
-    work = "from proxy.routing.server import every\n"
+    work = "import sipherd\n"
     for name in "abcde":
-        work += f"@every(5, tag='vip')\nasync def {name}(server):\n    server.log('{name}')\n"
+        work += f"@sipherd.every(5, tag='vip')\nasync def {name}(server):\n    server.log('{name}')\n"
     harness = kit("", work + POLICY)
     harness.advance(6)
     assert {line.split()[0] for line in harness.log} == {*"abcde"}
 
 
 def test_in_dialog_request_uses_reversed_record_route(kit):
-    policy = "async def on_request(request):\n    request.record_route()\n"
+    policy = f"{EVERY_REQUEST}    request.record_route()\n"
     harness = kit("", policy + "    request.relay(request.lookup() or None)\n")
     harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
     _, invite = harness.request("INVITE", "sip:bob@office.example")
@@ -396,7 +398,7 @@ def test_in_dialog_request_uses_reversed_record_route(kit):
 
 
 def test_policy_table_expires_by_kit_clock(kit, tmp_path):
-    keep = "if request.uri.user != b'old': request.table('t').set(request.uri.user, 1, 0.7)"
+    keep = "if request.uri.user != 'old': request.table('t').set(request.uri.user, 1, 0.7)"
     two = policy_replying("(request.table('t').get('a'), request.table('u').get('a'))", keep)
     declared = kit("[tables.u]\n[tables.t]\n", two)
     for harness in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
@@ -457,7 +459,7 @@ def test_each_request_is_new_and_comes_from_given_source(kit):
 
 
 def test_kit_uses_all_dns_addresses_and_dialplan_rules(kit):
-    policy = "async def on_request(request):\n    request.log(request.translate('0301')[0])\n"
+    policy = f"{EVERY_REQUEST}    request.log(request.translate('0301')[0])\n"
     policy += "    request.join_profile('b', 'x')\n    request.relay(request.lookup())\n"
     names = {"far": ["192.0.2.8:5060", "192.0.2.9:5060"]}
     harness = kit("", policy, names=names, profiles=["a", "b"])

@@ -6,6 +6,7 @@ from proxy.limits.bounds import MAX_POLICY_METRICS
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.policy_counters import PolicyCounters
 from sipherd.testing.policy_kit import PolicyKit
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.shm.processes import spawn, wait
 
 
@@ -33,7 +34,7 @@ def test_new_counter_names_reuse_slots_of_old_ones():
 
 def test_policy_increments_declared_counters_only(tmp_path):
     script, settings = tmp_path / "policy.py", tmp_path / "sipherd.toml"
-    script.write_text("async def on_request(request):\n    request.count(request.uri.user)\n    request.reply(404)\n")
+    script.write_text(f"{EVERY_REQUEST}    request.count(request.uri.user)\n    request.reply(404)\n")
     settings.write_text('node.protected_mode = false\nrouting.script = "policy.py"\nmetrics.counters = ["abroad"]')
     for kit in (PolicyKit(script), PolicyKit(settings=settings)):
         kit.request("OPTIONS", "sip:abroad@example.com")

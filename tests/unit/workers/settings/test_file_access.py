@@ -11,6 +11,7 @@ import pytest
 
 from proxy.errors import ShmError
 from sipherd.cli.command_line import check_config_and_policy
+from tests.support.policy_text import EVERY_REQUEST
 from workers.settings.file import load_config
 from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
 from workers.settings.sections import Config
@@ -35,7 +36,7 @@ def directory() -> Iterator[Path]:
 
 def test_files_unreadable_by_server_user_are_reported(directory, capsys):
     file, script = directory.parent / "s.toml", directory.parent / "policy.py"
-    script.write_text("async def on_request(request): pass\n")
+    script.write_text(f"{EVERY_REQUEST}    pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
     config, group, groups = load_config(file), os.getegid(), os.getgroups()
     assert unreadable_file_warnings(config) == []

@@ -173,16 +173,21 @@ def test_worker_applies_reloaded_setting(changed, seen, context, config):
 
 def test_worker_enables_features_that_reloaded_policy_uses(context, config, tmp_path):
     text = """
-async def on_request(request): {}
-def on_reply(reply): pass
-async def find_password(user, domain): return None
+import sipherd
+
+@sipherd.on_request("{}")
+async def route(request): {}
+@sipherd.on_reply
+def on_reply(request, reply): pass
+@sipherd.password_source
+async def find_password(server, user, realm): return None
 """
     (tmp_path / "world").mkdir()
     node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
     context.listeners, results = node.listeners, []
-    for statement in ("request.hide()", "request.park()", "request.relay()"):
+    for method, statement in (("MESSAGE", "request.hide_topology()"), ("INVITE", "pass"), ("MESSAGE", "pass")):
         file = tmp_path / "policy.py"
-        file.write_text(text.format(statement))
+        file.write_text(text.format(method, statement))
         script, worker = load_policy(file), node.worker
         PreparedWorkerConfig(context, script).apply_to_worker(worker, IDLE_LOOP)
         assert (worker.policy_reply_handler, worker.features[PolicyServices].find_password) == (

@@ -29,6 +29,7 @@ from loadtests.machine.shaken_pki import (
 )
 from proxy.errors import ConfigError
 from tests.support.features.stir_shaken import INTERMEDIATE, OUR_SIGNER, ROOT, THEIR_SIGNER, write_settings
+from tests.support.policy_text import EVERY_REQUEST
 from workers.settings import reloadable
 from workers.settings.file import load_config
 from workers.settings.stir_files import load_certificates, load_crls, load_signing_key
@@ -245,7 +246,7 @@ def test_check_warns_of_an_outdated_revocation_list(tmp_path):
 
 def test_check_reports_a_policy_that_needs_missing_settings(tmp_path):
     settings = write_settings(tmp_path)
-    policy = "async def on_request(r):\n    r.attest('A')\n    await r.verify_caller()\n"
+    policy = f"{EVERY_REQUEST}    request.attest('A')\n    await request.verify_caller()\n"
     (tmp_path / "policy.py").write_text(policy)
     settings.write_text(settings.read_text().partition("[stir]")[0])
     command = [sys.executable, "-m", "sipherd", "check", "-c", str(settings)]

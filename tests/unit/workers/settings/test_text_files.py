@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ConfigError
+from tests.support.policy_text import EVERY_REQUEST
 from workers.clusterer import keys
 from workers.policy.policy_script import load_policy
 from workers.settings.cluster import read_cluster_secret_key
@@ -77,7 +78,7 @@ def test_database_url_file_is_read_in_any_encoding(tmp_path, encoding):
 @saved_as
 def test_policy_is_read_in_any_encoding(tmp_path, encoding):
     script = tmp_path / "routing.py"
-    script.write_text("town = 'Zürich'\r\nasync def on_request(request): pass\r\n", encoding)
+    script.write_text(f"town = 'Zürich'\r\n{EVERY_REQUEST}    pass\r\n", encoding)
     assert load_policy(script).namespace["town"] == "Zürich"
 
 
@@ -89,7 +90,7 @@ def test_binary_policy_file_is_rejected(tmp_path):
 
 def test_policy_with_coding_declaration_is_decoded(tmp_path):
     script = tmp_path / "routing.py"
-    text = "# coding: latin-1\ntown = 'Zürich'\nasync def on_request(request): pass\n"
+    text = f"# coding: latin-1\ntown = 'Zürich'\n{EVERY_REQUEST}    pass\n"
     script.write_text(text, "latin-1")
     assert load_policy(script).namespace["town"] == "Zürich"
 

@@ -60,11 +60,13 @@ from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
 from sipherd.testing.fake_worker import FakeWorker
+from tests.support.calls.world import script_of
+from tests.support.policy_text import EVERY_REQUEST
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.dns_server import DnsServer
 from tests.support.workers.udp_worker import Harness
 from workers.control.commands import CommandRegistry
-from workers.policy.policy_script import RoutingScript, compile_script
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
@@ -162,7 +164,7 @@ def test_worker_applies_gateways_but_publishes_only_a_committed_revision(context
     context.config_reload_state.ask_processes_to_prepare_reload()
     context.pin_revision(ConfigRevision(config, b""))
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
-    worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
+    worker = FakeWorker(directory, script_of(empty_policy), dialogs=calls).worker
     relay_updater = MediaRelayListUpdater(context, worker, SimpleNamespace(send=lambda *_: None))
     follower = GatewayConfigUpdater(context, worker, relay_updater)
     gateways = worker.features.get(Gateways)
@@ -279,7 +281,7 @@ def test_latest_gateways_are_loaded_before_first_call():
 def test_first_worker_rejects_policy_with_missing_await(context, tmp_path):
     """A worker that replaces a crashed one skips the check, because calls are waiting."""
     file = tmp_path / "policy.py"
-    file.write_text("async def on_request(request):\n    if request.authorize(): request.relay()")
+    file.write_text(f"{EVERY_REQUEST}    if request.authorize(): request.relay()")
     context.config = with_setting(context.config, "routing", "script", file)
     context.policy_bytecode = compile_script(file)
     with pytest.raises(ConfigError, match="await"):

@@ -62,11 +62,15 @@ BYE = (
 BATCH = 64
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 LOGGING_POLICY = b"""
-async def on_request(request): request.hide(), request.park(), request.change_from()
-async def find_password(user): return None
-def on_reply(reply): pass
-def work(server): pass
-work.every = 60, ""
+import sipherd
+@sipherd.on_every_request
+async def route(request): request.hide_topology(), request.park("1"), request.change_from()
+@sipherd.password_source
+async def find_password(server, user, realm): return None
+@sipherd.on_reply
+def on_reply(request, reply): pass
+@sipherd.every(60)
+async def work(server): pass
 """
 
 
