@@ -11,8 +11,8 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
+from tests.support.servers.subscribers import add_user
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.ours
 

@@ -17,9 +17,9 @@ from loadtests.phones.wire import SAMPLE_AUDIO_SDP, ReceivedSipMessage
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server
 from tests.support.servers.stream_phone import StreamPhone
+from tests.support.servers.subscribers import add_user
 from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 PASSWORD = "correct-horse"
 CHALLENGE = 'Proxy-Authenticate: Digest realm="carrier", nonce="1", qop="auth"\r\n'

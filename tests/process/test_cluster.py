@@ -30,10 +30,10 @@ from tests.process.cluster_harness import (
     status,
 )
 from tests.support.servers.process_harness import Server, is_alive, wait_for
+from tests.support.servers.subscribers import add_user
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.compiled
 

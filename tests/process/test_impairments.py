@@ -8,9 +8,9 @@ from contextlib import closing
 from tests.process.cluster_harness import start_both
 from tests.support.servers.health import wait_for_health
 from tests.support.servers.process_harness import SETTINGS, Server
+from tests.support.servers.subscribers import add_user
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 USERS = '[auth]\nenabled = true\n[storage]\nurls = ["sqlite:///users.db"]\n'
 OWN_PASSWORDS = """

@@ -23,8 +23,8 @@ from loadtests.machine.ports import find_free_port
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import DOMAIN, Phone
 from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, wait_for
+from tests.support.servers.subscribers import add_user
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.compiled
 

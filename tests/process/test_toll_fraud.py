@@ -13,9 +13,9 @@ from loadtests.nodes.tutorial import lift_barring
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
+from tests.support.servers.subscribers import add_user
 from tests.support.servers.udp_network import UdpNetwork
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "south"
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"

@@ -26,9 +26,9 @@ from tests.process.cluster_harness import Pair, are_equal, has_binding, register
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, is_alive, wait_for
 from tests.support.servers.stream_phone import StreamPhone
+from tests.support.servers.subscribers import add_user
 from workers.control.upgrade import upgrade_server
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 ServerFactory = Callable[..., Server]
 WAIT_TIMEOUT_S = 120.0  # allows loading the program four times on a busy machine
@@ -391,23 +391,23 @@ class InstalledServer(Server):
 
 def test_upgrade_uses_version_that_symlink_points_to(tmp_path):
     installation = Installation(tmp_path)
-    first, second = installation.install("0.8.1"), installation.copy("0.8.1", "0.8.2")
-    installation.choose("0.8.1")
+    first, second = installation.install("8.0.1"), installation.copy("8.0.1", "8.0.2")
+    installation.choose("8.0.1")
     server = InstalledServer(tmp_path, SETTINGS)
     server.command = installation.current / "bin" / "sipherd"
     try:
         server.start()
-        assert versions(server) == {"0.8.1"}
-        installation.choose("0.8.2")
-        upgrade(server, " upgraded version=0.8.2 before=0.8.1")
-        wait_for(lambda: versions(server) == {"0.8.2"}, WAIT_TIMEOUT_S)
-        installation.choose("0.8.1")
-        upgrade(server, " upgraded version=0.8.1 before=0.8.2")
-        wait_for(lambda: versions(server) == {"0.8.1"}, WAIT_TIMEOUT_S)
+        assert versions(server) == {"8.0.1"}
+        installation.choose("8.0.2")
+        upgrade(server, " upgraded version=8.0.2 before=8.0.1")
+        wait_for(lambda: versions(server) == {"8.0.2"}, WAIT_TIMEOUT_S)
+        installation.choose("8.0.1")
+        upgrade(server, " upgraded version=8.0.1 before=8.0.2")
+        wait_for(lambda: versions(server) == {"8.0.1"}, WAIT_TIMEOUT_S)
         assert server.stop() == 0
     finally:
         server.cleanup()
-    # Version 0.1.0 servers run the new command with their own Python.
+    # The command switches to its own Python.
     argv = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
     stdout = subprocess.run(argv, check=True, capture_output=True, text=True, env=PURE_ENVIRONMENT).stdout
-    assert stdout == f"sipherd 0.8.2 in {second}\n"
+    assert stdout == f"sipherd 8.0.2 in {second}\n"

@@ -18,9 +18,10 @@ from loadtests.phones.phone import Phone
 from tests.process import cluster_harness
 from tests.process.cluster_harness import Pair, clusterer, has_binding, peer_of, start_both
 from tests.support.servers.process_harness import SOURCES, Server, frozen, wait_for
+from tests.support.servers.subscribers import add_user, remove_user
 from workers.control.client import send_command
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user, list_subscribers, remove_user
+from workers.storage.subscribers import list_subscribers
 
 pytestmark = pytest.mark.compiled
 

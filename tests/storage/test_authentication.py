@@ -20,9 +20,9 @@ from loadtests.phones.phone import Phone
 from loadtests.reliability.guessing import PasswordGuesser
 from proxy.sip.digest import compute_all_ha1s
 from tests.storage.conftest import only_on
+from tests.support.servers.subscribers import add_user
 from workers.control.client import send_command
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 MakeNode = Callable[..., StorageNode]
 GuesserFactory = Callable[[StorageNode, str], PasswordGuesser]

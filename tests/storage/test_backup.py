@@ -26,9 +26,9 @@ from sipherd.backup.archive import Access
 from sipherd.backup.databases import describe_other_databases
 from sipherd.cli.command_line import run_command
 from tests.storage.calling import POLICY, SETTINGS, Call
+from tests.support.servers.subscribers import add_user as insert_user
 from workers.clusterer.keys import generate_key_pair
 from workers.settings.sections import Config
-from workers.storage import subscribers
 from workers.storage.setup import create_tables
 
 SQLITE = 'urls = ["sqlite:///data.db"]'
@@ -49,7 +49,7 @@ def column(node: StorageNode, name: str, table: str) -> list[str]:
 
 
 def add_user(node: StorageNode, name: str) -> None:
-    subscribers.add_user(url_of(node), name, "example.com", "example.com", "secret", False)
+    insert_user(url_of(node), name, "example.com", "example.com", "secret", False)
 
 
 def files_in(directory: Path) -> dict[Path, bytes]:

@@ -23,11 +23,11 @@ from loadtests.nodes.servers import wait_for
 from loadtests.reliability.outage import DatabaseOutageTest, run_server_then_verify_database
 from proxy.storage import schema
 from sipherd.testing.fake_worker import RecordingLog
+from tests.support.servers.subscribers import add_user
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, StatementTimeout
 from workers.storage.setup import check_database, create_tables
-from workers.storage.subscribers import add_user
 
 WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
 SELECT_ONE = text("SELECT 1")

@@ -12,11 +12,11 @@ from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from proxy.storage.row_messages import decode_database_sync_message, encode_database_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
+from tests.support.servers.subscribers import add_user
 from tests.support.storage.sharing import LOG
 from workers.storage.provisioned_table import ROWS_PER_PAGE
 from workers.storage.provisioning_state import ProvisioningSyncState
 from workers.storage.setup import run_in_db_transaction
-from workers.storage.subscribers import add_user
 
 # The SQL is the same for all databases, and SQLite is much faster to set up.
 on_sqlite = only_on("sqlite")

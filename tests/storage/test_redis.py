@@ -16,11 +16,11 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from proxy.errors import SipherdError
 from tests.storage.conftest import MakeNode
+from tests.support.servers.subscribers import add_user
 from tests.support.storage.sharing import LOG
 from workers.control.health import HealthStatus, check_health
 from workers.storage.redis_store import Store
 from workers.storage.setup import check_database, create_tables
-from workers.storage.subscribers import add_user
 
 MakeNodes = Callable[..., list[StorageNode]]
 WAIT_TIMEOUT_S = 60.0

@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from loadtests.phones.credentials import Credentials
 from tests.support.markdown import read_section_blocks
-from workers.storage.subscribers import add_user
+from tests.support.servers.subscribers import add_user
 
 pytestmark = pytest.mark.compiled
 

@@ -7,7 +7,7 @@ from sqlalchemy import text
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
-from workers.storage.subscribers import add_user
+from tests.support.servers.subscribers import add_user
 from workers.storage.user_scanner import FINGERPRINT_FILE
 
 

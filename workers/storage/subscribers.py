@@ -138,30 +138,6 @@ def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
     return (local_domain or normalize_domain(domain.encode())).decode()
 
 
-def add_user(
-    url: str, name: str, domain: str, realm: str, password: str, store_plaintext: bool = False, use_domain: bool = True
-) -> str:
-    """Add a user, or change the password if the user exists. Return a message for the operator that
-    says which of the two was done.
-
-    With `store_plaintext`, the plaintext password is stored too.
-    """
-    user = build_password_update(name, domain, realm, password, store_plaintext)
-
-    def operation(connection: Connection) -> list[str]:
-        if write_users(connection, [user], store_plaintext, use_domain=use_domain) == [SubscriberWriteResult.ADDED]:
-            return [f"{name}@{domain} added"]
-        return [f"{name}@{domain} has a new password"]
-
-    return run_in_db_transaction(url, operation)[0]
-
-
-def remove_user(url: str, name: str, domain: str) -> list[UserAddress]:
-    """Call `delete_user` in a transaction of its own."""
-    with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-        return delete_user(connection, name, domain)
-
-
 def build_password_update(name: str, domain: str, realm: str, password: str, store_plaintext: bool) -> SubscriberUpdate:
     """Build the `SubscriberUpdate` that sets a user's password, with its HA1 hashes.
 

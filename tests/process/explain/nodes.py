@@ -17,9 +17,9 @@ from proxy.sip.patching import build_ack, build_response
 from sipherd.testing.configured import respond_as_media_relay
 from sipherd.testing.policy_kit import credentials, is_digest_challenge
 from tests.support.servers.process_harness import SOURCES, WAIT_TIMEOUT_S
+from tests.support.servers.subscribers import add_user
 from tests.support.streams.pki import certificate
 from workers.storage.setup import create_tables
-from workers.storage.subscribers import add_user
 
 ALICE, BOB, OFFLINE = "+4930555100", "+4930555101", "+4930555102"
 PHONE_HOSTS = {ALICE: "127.0.8.1", BOB: "127.0.8.2"}

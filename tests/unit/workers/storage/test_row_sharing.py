@@ -26,6 +26,7 @@ from proxy.storage.row_messages import (
     encode_checksum_announcement,
     encode_database_sync_response,
 )
+from tests.support.servers.subscribers import add_user
 from tests.support.storage.sqlite_database import empty_database
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
@@ -47,7 +48,6 @@ from workers.storage.provisioning import (
 )
 from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
-from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 

@@ -14,9 +14,10 @@ from proxy.errors import SipherdError
 from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage.queries import QueryKind
+from tests.support.servers.subscribers import add_user, remove_user
 from workers.storage import setup
 from workers.storage.query_handlers import BUILTIN_QUERIES
-from workers.storage.subscribers import add_user, list_subscribers, parse_user_at_domain, remove_user
+from workers.storage.subscribers import SubscriberWriteResult, list_subscribers, parse_user_at_domain
 
 HASHES = "ha1, ha1_sha256, ha1_sha512t256, ha1b, password"
 
@@ -171,7 +172,7 @@ def test_plaintext_password_is_stored_only_on_request(url: str) -> None:
 def test_removing_user_also_removes_aliases_and_uris(url: str) -> None:
     setup.create_tables(url)
     for name, domain in (("bob", "example.com"), ("ann", "example.com"), ("bob", "a.example")):
-        assert add_user(url, name, domain, domain, "x") == f"{name}@{domain} added"
+        assert add_user(url, name, domain, domain, "x") == SubscriberWriteResult.ADDED
         user = f"'{name}', '{domain}'"
         change(url, f"INSERT INTO dbaliases VALUES (NULL, 's', '{name}.{domain}', {user})")
         change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES ({user}, 'x')")
@@ -197,7 +198,7 @@ def test_domain_matches_regardless_of_case_and_trailing_dot(url: str, written: s
                 query = BUILTIN_QUERIES[kind][1]([b"bob", domain])
                 assert len(connection.execute(query).all()) == count
             assert str(query.compile(dialect=postgresql.dialect())).count(" ILIKE ") == 2
-    assert add_user(url, "bob", "example.com", "x", "new") == "bob@example.com has a new password"
+    assert add_user(url, "bob", "example.com", "x", "new") != SubscriberWriteResult.ADDED
     assert list_subscribers(url) == ["bob@example.com"]
     change(url, "DROP TABLE uri")  # not every database has it
     assert remove_user(url, "bob", "example.com")
