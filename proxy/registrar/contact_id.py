@@ -43,7 +43,7 @@ def compute_opensips_contact_ids(aor: bytes, uri_and_call_id_pairs: Iterable[tup
     return ids
 
 
-def legacy_contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
-    """Return the `contact_id` as sipherd 0.1.0 computed it, to delete rows that it has written."""
-    digest = blake2b(b"%d:%b%b\0%b" % (len(aor), aor, contact, call_id), digest_size=8).digest()
+def tombstone_row_id(aor: bytes, binding_key: bytes) -> int:
+    """Return the ID of a removed binding's row in `sipherd_removed`."""
+    digest = blake2b(b"%d:%b%b\0" % (len(aor), aor, binding_key), digest_size=8).digest()
     return int.from_bytes(digest, "big") & INT63_MASK or 1

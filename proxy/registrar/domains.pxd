@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6, aor_key_of_version_0_1_0
+from proxy.sip.uri cimport Uri, aor_key, canonical_ipv6
 
 
 @cython.final

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
-from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, canonical_ipv6
+from proxy.sip.uri import Uri, aor_key, canonical_ipv6
 
 
 class Domains:
@@ -117,14 +117,14 @@ class Domains:
     def alternative_aor_keys(self, uri: Uri) -> list[bytes]:
         """Return the other AoRs under which to look for a user if `uri` has no binding.
 
-        These are the AoR key in the format of sipherd 0.1.0, and the same user in each of
+        These are the user at the URI's own host, as OpenSIPS stores a user of an address, and the same user in each of
         `fallback_domains`. The list is empty if `uri` does not name a local user.
         """
         aors: list[bytes] = []
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:
             return aors
         aor = self.aor_key_for_uri(uri)
-        keys = [aor_key_of_version_0_1_0(uri)] + [aor_key(uri, domain) for domain in self.fallback_domains]
+        keys = [aor_key(uri)] + [aor_key(uri, domain) for domain in self.fallback_domains]
         for key in keys:
             if key != aor and key not in aors:
                 aors.append(key)

@@ -10,7 +10,7 @@ from proxy.sip.headers cimport (
 )
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport via_matches_source
-from proxy.sip.uri cimport Uri, aor_key, aor_key_of_version_0_1_0, uri_has_host, parse_uri
+from proxy.sip.uri cimport Uri, aor_key, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
 cdef dict _EMPTY_PUSH_TOKEN_DICT
@@ -23,7 +23,7 @@ cdef unsigned int ALL_METHODS_MASK
 
 @cython.final
 cdef class ParsedRegister:
-    cdef readonly bytes call_id, received_address, socket, aor, aor_key_of_release_0_1, path
+    cdef readonly bytes call_id, received_address, socket, aor, aor_at_alias, path
     cdef readonly bytes user_agent
     cdef readonly Address source
     cdef readonly RegistrarRules registrar_rules
@@ -44,7 +44,7 @@ cdef class ParsedRegister:
 @cython.locals(registration=ParsedRegister, parsed_to_uri=Uri, to_uri=bytes)
 cpdef ParsedRegister parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
-@cython.locals(domains=Domains, domain=bytes, legacy_aor=bytes)
+@cython.locals(domains=Domains, domain=bytes, key=bytes)
 cdef int _read_aor(ParsedRegister registration, Uri to_uri) except -1
 cdef int _check_request_uri_domain(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)

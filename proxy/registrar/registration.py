@@ -23,7 +23,7 @@ from proxy.sip.header_ids import ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORT
 from proxy.sip.headers import ContactValue, parse_contacts, parse_expires, parse_routes
 from proxy.sip.message import Message
 from proxy.sip.patching import via_matches_source
-from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, parse_uri, uri_has_host
+from proxy.sip.uri import Uri, aor_key, parse_uri, uri_has_host
 
 if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
@@ -49,7 +49,7 @@ class ParsedRegister:
     call_id: bytes
     cseq: int
     aor: bytes
-    aor_key_of_release_0_1: bytes  # the AoR key used by version 0.1.0, if it differs
+    aor_at_alias: bytes  # the key under which OpenSIPS stores a user of one of our addresses, if it differs
     contacts: list[ContactValue]
     has_wildcard_contact: bool
     default_expires: int  # expiry for contacts without an expires parameter
@@ -105,7 +105,7 @@ def parse_register_request(
     registration.contacts = []
     registration.has_wildcard_contact = False
     registration.default_expires = 0
-    registration.aor_key_of_release_0_1 = registration.path = b""
+    registration.aor_at_alias = registration.path = b""
     registration.supports_path = False
     registration.allowed_methods_mask = ALL_METHODS_MASK
     registration.user_agent = registration.feature_caps = b""
@@ -143,9 +143,8 @@ def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
             raise BadMessage("Domain Not Served Here", 404)
         domain = domains.domain_for_foreign_users
     registration.aor = aor_key(to_uri, domain)
-    if to_uri.port or domain != to_uri.host or contains_text(to_uri.user, b"%"):
-        legacy_aor = aor_key_of_version_0_1_0(to_uri)
-        registration.aor_key_of_release_0_1 = b"" if legacy_aor == registration.aor else legacy_aor
+    if domain != to_uri.host and (key := aor_key(to_uri)) != registration.aor:
+        registration.aor_at_alias = key
 
 
 def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from proxy.registrar.binding import Binding
-from proxy.registrar.contact_id import contact_id, legacy_contact_id
+from proxy.registrar.contact_id import contact_id
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.rows import (
     DatetimeConverter,
@@ -132,7 +132,7 @@ def compute_row_changes(
     if default_domain and domain == default_domain:
         for row in rows:
             row["domain"] = None
-    deleted = _rows_to_delete(key, name, versions, binding_by_id, removed)
+    deleted = _rows_to_delete(name, versions, binding_by_id, removed)
     new_rows = [(identity, item.replication_version) for identity, item in binding_by_id.items()]
     removal_version = max([item.replication_version for item in tombstones]) if tombstones else 0
     state = make_cached_row_versions(new_rows, static_fields_digest if new_rows else 0, removal_version)
@@ -140,7 +140,6 @@ def compute_row_changes(
 
 
 def _rows_to_delete(
-    key: bytes,
     name: bytes,
     version_by_row_id: dict[int, int],
     binding_by_id: dict[int, Binding],
@@ -148,7 +147,7 @@ def _rows_to_delete(
 ) -> dict[int, int]:
     """Return the IDs of the `location` rows to delete, each with the highest version to delete.
 
-    `name` is the part of the AoR `key` from which row IDs are computed. `binding_by_id` has the
+    `name` is the part of the AoR from which row IDs are computed. `binding_by_id` has the
     live bindings, and `removed` the tombstones that the database has not seen yet.
     """
     deleted = {
@@ -157,8 +156,7 @@ def _rows_to_delete(
         if identity not in binding_by_id or version > binding_by_id[identity].replication_version
     }
     for item in removed:
-        possible_ids = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
-        removed_ids = list(deleted) if is_wildcard_tombstone(item) else possible_ids
+        removed_ids = list(deleted) if is_wildcard_tombstone(item) else [contact_id(name, item.contact)]
         for identity in removed_ids:
             if identity not in binding_by_id and item.contact:
                 deleted[identity] = max(item.replication_version, deleted.get(identity, 0))

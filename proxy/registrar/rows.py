@@ -24,6 +24,7 @@ from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import compute_opensips_contact_ids
 from proxy.registrar.domains import normalize_domain
+from proxy.registrar.key_migration import convert_aor_key
 from proxy.registrar.layout import FIRST_USER_DEFINED_FLAG_BIT, FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import NAT_FLAG_NAME, SIPHERD_FLAGS_KV_KEY
 from proxy.shm.named_values import decode_pairs
@@ -237,7 +238,8 @@ class LocationRowReader:
         domain = _normalize_domain(_bytes_from_column("domain", row, kv_items))
         if not domain and not ("_v" in kv_items and self.is_domain_column_used):
             domain = self.default_domain
-        return user + b"@" + domain if domain else user
+        key = user + b"@" + domain if domain else user
+        return convert_aor_key(key) if "_v" in kv_items and (b":" in domain or b"%" in user) else key
 
     def read_binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
         """Convert a row of the `location` table to a `Binding`, and return it with the key of its

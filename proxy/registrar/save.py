@@ -131,9 +131,9 @@ class Registrar:
                 fast_refresh.commit_conflict_count = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
-            if registration.aor_key_of_release_0_1 and table.read(registration.aor_key_of_release_0_1) is not None:
+            if registration.aor_at_alias and table.read(registration.aor_at_alias) is not None:
                 LocationEditor(table, rules, self.record_version_clock).move_bindings(
-                    registration.aor_key_of_release_0_1, aor, now, now_ms
+                    registration.aor_at_alias, aor, now, now_ms
                 )
             for _ in range(MAX_COMMIT_ATTEMPTS):
                 result = self.try_register(registration)

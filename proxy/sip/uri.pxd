@@ -78,7 +78,6 @@ cdef bytes _canonical_host(Uri uri)
 cdef bint _is_canonical_aor(Uri uri) noexcept
 @cython.locals(key=bytes, draft=BytesBuilder)
 cpdef bytes aor_key(Uri uri, bytes domain=*)
-cpdef bytes aor_key_of_version_0_1_0(Uri uri)
 cdef dict _parse_params_to_dict(bytes text, bytes separator)
 @cython.locals(first_params=dict, second_params=dict)
 cpdef bint uri_equal(Uri first, Uri second)

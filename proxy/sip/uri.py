@@ -378,15 +378,6 @@ def aor_key(uri: Uri, domain: bytes = b"") -> bytes:
     return key
 
 
-def aor_key_of_version_0_1_0(uri: Uri) -> bytes:
-    """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
-    user = _decode_percent_escapes(uri.user, _RESERVED_CHARACTERS) if contains_text(uri.user, b"%") else uri.user
-    key = user + b"@" + _canonical_host(uri)
-    if uri.port and uri.port != _DEFAULT_PORTS[uri.scheme]:
-        key += b":%d" % uri.port
-    return key
-
-
 def _parse_params_to_dict(text: bytes, separator: bytes) -> dict[bytes, bytes]:
     params = {}
     for part in text.split(separator) if text else ():

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, inspect, select
 from sqlalchemy.exc import SQLAlchemyError
 
 from proxy.registrar.binding import Binding, encode_bindings
-from proxy.registrar.contact_id import legacy_contact_id
+from proxy.registrar.contact_id import tombstone_row_id
 from proxy.registrar.tombstones import binding_key
 from proxy.storage import schema, statements
 from workers.runtime.child import ChildProcessContext
@@ -89,7 +89,7 @@ class ContactTombstoneTable:
         now = self.clock.fetch_server_time(connection)
         rows: list[dict[str, Any]] = [
             {
-                "id": legacy_contact_id(aor, binding_key(tombstone)),
+                "id": tombstone_row_id(aor, binding_key(tombstone)),
                 "aor": aor,
                 "record": encode_bindings([tombstone]),
                 "version": tombstone.replication_version,

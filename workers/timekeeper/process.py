@@ -18,9 +18,11 @@ from math import ceil
 from typing import Final
 
 from proxy.cluster import gateway_states
-from proxy.errors import LockTimeout
+from proxy.errors import LockTimeout, ShmError
 from proxy.limits import counters
+from proxy.registrar.edit import LocationEditor
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, expiry_cutoffs_without_cluster
+from proxy.registrar.key_migration import migrate_aor_keys
 from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
 from proxy.shm.batch_scan import iter_batches
@@ -30,9 +32,11 @@ from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import persisted_deletions_watermark
+from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.health_problems import publish_fill_levels
 from workers.runtime.periodic_loop import run_periodic_loop
+from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialog_journal import create_dialog_journal
@@ -75,6 +79,7 @@ def run(process_context: ChildProcessContext) -> int:
     cpu_sampler = ProcessCpuSampler(process_context)
     next_tick_at = time.monotonic() + TICK_INTERVAL_S
     process_context.log.debug("timekeeper started")
+    _migrate_location_table(process_context)
 
     def tick(now: float, wall_ms: int) -> int:
         nonlocal next_tick_at
@@ -111,6 +116,15 @@ def run(process_context: ChildProcessContext) -> int:
     if journal is not None:
         journal.tick(time.monotonic())
     return exit_code
+
+
+def _migrate_location_table(process_context: ChildProcessContext) -> None:
+    """Convert the keys that an old release has stored. The next start completes a failed attempt."""
+    editor = LocationEditor(process_context.tables.location, build_registrar_rules(process_context), HybridClock())
+    try:
+        migrate_aor_keys(editor, time.time_ns() // 1_000_000, process_context.heartbeat_and_yield_cpu)
+    except ShmError as error:
+        process_context.log.warning("location table not migrated", reason=error)
 
 
 class TableSweeper:

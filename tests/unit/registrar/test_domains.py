@@ -7,10 +7,11 @@ from hypothesis import strategies as st
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import Domains
+from proxy.registrar.key_migration import convert_aor_key, migrate_aor_keys
 from proxy.registrar.methods import ALL_METHODS_MASK, OTHER_METHOD_BIT, methods_mask
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.message import parse
-from proxy.sip.uri import parse_uri
+from proxy.sip.uri import aor_key, parse_uri
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World
 from tests.unit.registrar.conftest import NOW, contact, register
@@ -86,9 +87,9 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
         ([b"example.com", b"192.0.2.1"], True, b"sip:bob@example.com", []),
         ([b"pbx1", b"berlin.lan2"], True, b"sip:bob@pbx1", []),
         ([b"192.0.2.1", b"192.0.2.2"], True, b"sip:bob@192.0.2.1", [b"bob@192.0.2.2"]),
-        ([b"example.com"], True, b"sip:bob@example.com:5090", [b"bob@example.com:5090"]),
+        ([b"example.com"], True, b"sip:bob@example.com:5090", []),
         ([b"example.com"], True, b"sips:bob@example.com:5061", []),
-        ([b"example.com"], True, b"sip:%2B49@example.com", [b"%2B49@example.com"]),
+        ([b"example.com"], True, b"sip:%2B49@example.com", []),
         ([b"example.com", b"192.0.2.1"], True, b"sip:bob@192.0.2.1", [b"bob@192.0.2.1"]),
     ],
 )
@@ -170,16 +171,18 @@ def test_register_requires_a_local_request_uri(registrar, uri, status):
     "to",
     [
         *(b"alice@example.com:5090", b"%61lice@192.0.2.1", b"alice@192.0.2.1", b"%2B49@example.com"),
+        b"%2B49@192.0.2.1:5090",
         b"%61lice@example.com",  # same as the current AoR
     ],
 )
-def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
+def test_bindings_stored_by_release_0_1_are_migrated(registrar, to):
     """0.1.0 keyed bindings by the To URI's own port, host and escapes; they are still found."""
     old_to = to.replace(b"%61", b"a")
     for number in (1, 2):
         binding = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
         binding.expires_at = NOW + 600
         registrar.editor.add_binding(old_to, binding, NOW, NOW * 1000)
+    migrate_aor_keys(registrar.editor, NOW * 1000, lambda: None)
     uri = parse_uri(b"sip:" + to)
     assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
@@ -275,3 +278,17 @@ def test_any_domain_registers_a_foreign_user_but_keeps_the_domain_foreign(regist
     domains = registrar.rules.domains
     assert domains.aor_key_for_uri(parse_uri(b"sip:alice@elsewhere.org")) == aor
     assert not domains.is_local_host(b"elsewhere.org")
+
+
+def test_table_is_migrated_only_once(registrar):
+    migrate_aor_keys(registrar.editor, NOW * 1000, lambda: None)
+    registrar.editor.add_binding(b"alice@example.com:5090", Binding(b"sip:alice@198.51.100.1"), NOW, NOW * 1000)
+    migrate_aor_keys(registrar.editor, NOW * 1000, pytest.fail)
+    assert registrar.contacts(b"alice@example.com:5090") == [b"sip:alice@198.51.100.1"]
+
+
+@given(st.binary(min_size=1, max_size=8), st.sampled_from([b"example.com", b"192.0.2.1", b"[2001:db8::1]"]))
+def test_migration_changes_no_current_key(user, host):
+    key = aor_key(parse_uri(b"sip:%b@%b" % (b"".join(b"%%%02x" % byte for byte in user), host)))
+    assert convert_aor_key(key) == key
+    assert convert_aor_key(key + b":5090") == key

@@ -5,7 +5,6 @@ from proxy.limits.bounds import MAX_AOR_BYTES, MAX_SIP_URI_BYTES
 from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.uri import (
     aor_key,
-    aor_key_of_version_0_1_0,
     escape_user,
     parse_uri,
     unescape_user,
@@ -144,11 +143,6 @@ def test_aor_key(raw, key):
     assert aor_key(parse_uri(raw)) == key
     if raw.startswith(b"sip"):
         assert aor_key(parse_uri(raw), b"home") == b"".join(key.rpartition(b"@")[:2]) + b"home"
-
-
-def test_former_aor_key_matches_the_first_release():
-    assert aor_key_of_version_0_1_0(parse_uri(b"sip:%61%2b@[0::1]:5061")) == b"a%2B@[::1]:5061"
-    assert aor_key_of_version_0_1_0(parse_uri(b"sips:a@H:5061")) == b"a@h"
 
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])

@@ -14,7 +14,7 @@ from sqlalchemy.dialects import mysql
 
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.contact_id import INT63_MASK, compute_opensips_contact_ids, contact_id, legacy_contact_id
+from proxy.registrar.contact_id import INT63_MASK, compute_opensips_contact_ids, contact_id, tombstone_row_id
 from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import NO_OPENSIPS_DATA, OpensipsColumnCache, extract_opensips_data
 from proxy.registrar.row_differences import (
@@ -583,7 +583,7 @@ def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
     removal = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, default_domain=default_domain)
     assert removal is not None
-    assert removal.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
+    assert removal.rows_to_delete == {row["contact_id"]: 5}
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
@@ -597,8 +597,7 @@ KNOWN, KNOWN_TOMBSTONE = (
     CachedRowVersionsOfAor((), newest_tombstone_version=7),
 )
 TOMBSTONE, WILDCARD_TOMBSTONE = removed(b"sip:1", 7), removed(b"*", 20)
-LEGACY_ID = legacy_contact_id(AOR, b"sip:1")
-REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
+REMOVED_ROWS = {ONE: 7}
 
 
 @pytest.mark.parametrize(
@@ -630,7 +629,7 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
         (
             CachedRowVersionsOfAor((ONE, 5)),
             [bound(), TOMBSTONE],
-            ([], {LEGACY_ID: 7}, [TOMBSTONE], CachedRowVersionsOfAor((ONE, 5), 0, 7)),
+            ([], {}, [TOMBSTONE], CachedRowVersionsOfAor((ONE, 5), 0, 7)),
         ),
     ],
 )
@@ -687,3 +686,7 @@ MERGED = [
 @pytest.mark.parametrize(("stored", "rows", "merged"), MERGED)
 def test_loaded_rows_are_merged_into_the_table(stored, rows, merged):
     assert merge_database_bindings(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged
+
+
+def test_tombstone_row_has_the_id_that_release_1_4_stores():
+    assert tombstone_row_id(b"a@b", b"sip:1") == 7_879_348_250_675_714_054
